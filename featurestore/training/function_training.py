@@ -184,6 +184,7 @@ def _fit_slices(
             n_saved += 1
             checkpoints.delete(resumable_fits.PREFIX + part.fingerprint)
         checkpoints.delete(_UNFINISHED)
+        next(fits, None)  # The engine reports its last progress, and ends its workers.
     return n_saved
 
 

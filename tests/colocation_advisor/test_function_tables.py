@@ -79,8 +79,8 @@ def read_column(text: str, column: str) -> list[str]:
 def test_workloads_begins_with_the_counts_and_marks_predictions(colocate):
     lines = colocate("workloads").splitlines()
     assert lines[0] == "Classes: noisy 2 (1 predicted), sensitive 1, neutral 1, unknown 1"
-    assert [line.split()[0] for line in lines[4:9]] == list("decba")
-    assert "noisy (predicted)" in lines[4] and "predicted" not in lines[5]
+    assert [line.split()[0] for line in lines[5:10]] == list("decba")
+    assert "noisy (predicted)" in lines[5] and "predicted" not in lines[6]
 
 
 def test_workloads_filters_by_class(colocate):

@@ -86,7 +86,7 @@ def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) ->
     # None of its pairs could get a verdict. The only slice of a history is fitted again when it grows or ends, so
     # these activations still count then. In one of several slices, they would be lost.
     if not options.pooled and np.max(fit.effective_overlaps / design.work_share) < options.min_overlaps:
-        return replace(fit, reason="too few activations")
+        return replace(fit, reason="too few overlaps")
 
     exposures = select_exposures(design, rows, aggressors, pool_others=True)
     estimate, covariates = _regress(design, rows, aggressors, exposures, options)
