@@ -97,7 +97,7 @@ def _build_usage_features(usage: pd.DataFrame) -> pd.DataFrame:
     """Return the log amounts and the levels that were measured or declared, for the functions that have any."""
     usage = usage[usage["source"] != "predicted"]
     # Differences between tiny amounts mean nothing, and must not look large on the log scale.
-    features = (usage[list(AMOUNTS)].astype(float) + SMALL_AMOUNTS / 10).apply(np.log)
+    features: pd.DataFrame = (usage[list(AMOUNTS)].astype(float) + SMALL_AMOUNTS / 10).apply(np.log)
     for resource in RESOURCES:
         features[resource] = usage[resource].map(_LEVELS).astype(float)
     return features.dropna(how="all")

@@ -3,23 +3,31 @@
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from time import monotonic
-from typing import Final, TypeVar
-
-from featurestore.registry.checkpoints import Checkpoints
+from typing import Final, Protocol, TypeVar
 
 Result = TypeVar("Result")
 
 #: The names of these checkpoints start with this text, followed by the slice's fingerprint.
 PREFIX: Final = "victims-"
 #: A kill loses at most this much work, and the fits that were running.
-SAVE_INTERVAL_S = 5.0
+_SAVE_INTERVAL_S: Final = 5.0
+
+
+class Storage(Protocol):
+    """The methods of `featurestore.registry.checkpoints.Checkpoints` that the fits need."""
+
+    def load(self, name: str, kind: type[Result]) -> Result | None:
+        """Return a saved value, or None if there is none."""
+
+    def save(self, name: str, value: object) -> None:
+        """Add or replace a value."""
 
 
 @dataclass(frozen=True, slots=True)
 class ResumableFits:
     """The saved fits of the slice with the given `fingerprint`. Without `checkpoints`, nothing is saved."""
 
-    checkpoints: Checkpoints | None
+    checkpoints: Storage | None
     fingerprint: str
 
     def run(
@@ -45,7 +53,7 @@ class ResumableFits:
         try:
             for result in fit(victims[n_saved:]):
                 results.append(result)
-                if monotonic() - saved_at >= SAVE_INTERVAL_S:
+                if monotonic() - saved_at >= _SAVE_INTERVAL_S:
                     self._save(f"{name}-{n_saved}", results[n_saved:])
                     n_saved = len(results)
                     saved_at = monotonic()
