@@ -47,7 +47,8 @@ class EstimatorOptions:
         iterations: Maximum number of IRLS iterations.
         pooled: Whether the fit will be pooled with those of other slices of time. See `coefficient_estimation`.
         valley_se: Standard errors by which the density between two modes of the duration must fall.
-        tolerance: The iterations stop when every step is below this fraction of its standard error.
+        tolerance: The iterations stop when every step is below this fraction of its standard error. Coefficients
+            that decide no verdict need less precision; see `regression.irls`.
     """
 
     min_rows: int = 20

@@ -38,9 +38,6 @@ from featurestore.functions.types import (
 from featurestore.records.verdicts import THRESHOLDS, PairStatus, Reason, Verdict
 from featurestore.verdict_rules import PairChecks, decide
 
-#: Evidence and predictions improve each other, and have converged after this many rounds.
-PREDICTION_ROUNDS = 2
-
 #: Added to the log odds of pairs with too little data. Weak effects look harmless in the evidence, so the estimated
 #: share of interfering pairs is too low. The value was tuned on simulated clusters.
 _UNSEEN_LOG_ODDS_BIAS = 0.2
@@ -49,6 +46,8 @@ _UNSEEN_LOG_ODDS_BIAS = 0.2
 #: needs a Bayes factor of 3, the least that counts as positive evidence.
 #: See Kass and Raftery, J. Am. Statist. Assoc. 90 (1995) 773.
 _MAX_OBSERVED_PRIOR = 0.75
+
+_PRIOR_GRID = np.linspace(0.0, 1.0, 2001)
 
 #: A caller's slowdown is attributed to its callee if it is below this fraction of the callee's.
 _MAX_PASSED_ON = 0.8
@@ -123,14 +122,12 @@ def fit_pair_prior(
     The probabilities are calibrated and out-of-fold, so they can serve as priors. The result is None if too few pairs
     have data.
     """
-    prior: PairPredictions | None = None
-    for round_number in range(PREDICTION_ROUNDS):
-        evidence, share = compute_evidence(fits, options, prior)
-        prior = predict_pairs(evidence, profiles, share, trees=round_number == PREDICTION_ROUNDS - 1)
-        if prior is not None:
-            calibration = calibrate(prior.lookup(evidence.victim, evidence.aggressor), evidence.log_odds)
-            prior = replace(prior, probability=calibration.apply(prior.probability))
-    return prior
+    evidence, share = compute_evidence(fits, options)
+    prior = predict_pairs(evidence, profiles, share)
+    if prior is None:
+        return None
+    calibration = calibrate(prior.lookup(evidence.victim, evidence.aggressor), evidence.log_odds)
+    return replace(prior, probability=calibration.apply(prior.probability))
 
 
 def measure_calibration(
@@ -157,6 +154,7 @@ def classify_pairs(
     calibration: Calibration | None = None,
     cached: Posterior | None = None,
     related: RelatedPairs = NO_RELATED_PAIRS,
+    may_be_full: bool = False,
 ) -> PairTable:
     """Compute the slowdown, probability and verdict of each pair that ran together or has a prediction.
 
@@ -167,6 +165,7 @@ def classify_pairs(
         calibration: Correction for the probabilities of observed pairs.
         cached: An earlier result of `fit_posterior` for the same options and prior.
         related: The functions that belong to one workflow. See `exclude_aggressors` for their fits.
+        may_be_full: Whether the fits may include the effect of full nodes.
     """
     options = options or EstimatorOptions()
     posterior = fit_posterior(fits, options, prior, cached)
@@ -190,7 +189,7 @@ def classify_pairs(
     unseen_prior = special.expit(special.logit(pair_prior) + _UNSEEN_LOG_ODDS_BIAS)
     pair_prior = np.where(has_enough_data, np.minimum(pair_prior, _MAX_OBSERVED_PRIOR), unseen_prior)
     tail, cautious_tail = _weigh_tail_effects(posterior.corrected_fits, pairs)
-    summary = np.array(summarize_posterior(mixture, estimate, error, pair_prior, options.interval, tail[:, :3]))
+    summary = _summarize_pairs(mixture, estimate, error, pair_prior, options.interval, tail[:, :3])
     # The error scale is fitted mostly to harmless pairs, whose errors are smaller than those of interfering ones.
     rows = np.flatnonzero(np.isfinite(estimate) & (np.maximum(summary[0], cautious_tail[:, 0]) > 0.01))
     unscaled = replace(mixture, error_scale=max(mixture.error_scale, 1.0))
@@ -217,18 +216,22 @@ def classify_pairs(
     is_observed = has_enough_data & np.isfinite(pairs.estimate)
     has_local_effect = discovered | (probability >= THRESHOLDS.likely)
     is_victim_fitted = np.isin(pairs.victim, [fit.victim for fit in fits if not fit.reason])
+    is_left_out = has_enough_data & _find_left_out(fits, pairs, options)
     is_linked = np.isin(_pair_keys(pairs.victim, pairs.aggressor), [_pair_keys(*pair) for pair in related.linked])
     checks = PairChecks(
         probability=probability,
         is_related=_find_related(pairs, related, probability, slowdown) | (is_linked & ~has_enough_data),
         has_shared_cause=is_observed & has_placebo_effect & ~has_local_effect,
-        is_inseparable=has_enough_data & is_victim_fitted & ~is_observed,
+        is_inseparable=has_enough_data & is_victim_fitted & ~is_observed & ~is_left_out,
         is_implausible_speedup=has_enough_data & is_implausible_speedup(pairs.estimate, pairs.error),
-        has_few_overlaps=~is_observed,
+        has_few_overlaps=~is_observed & ~is_left_out,
         has_prediction=np.isfinite(predicted_probabilities(pairs, prior)),
+        may_be_full=np.bool_(may_be_full),
+        is_left_out=is_left_out,
     )
     reasons = decide(checks)
-    is_withheld = np.array([reason.status in (PairStatus.UNKNOWN, PairStatus.RELATED) for reason in reasons], bool)
+    withheld = {reason for reason in Reason if reason.status in (PairStatus.UNKNOWN, PairStatus.RELATED)}
+    is_withheld = np.array([reason in withheld for reason in reasons], bool)
     for values in (probability, slowdown, low, high, slowdown_p95):
         values[is_withheld] = np.nan
     return PairTable(
@@ -248,9 +251,29 @@ def classify_pairs(
     )
 
 
+def _summarize_pairs(
+    mixture: Mixture, estimate: Floats, error: Floats, prior: Floats, interval: float, tail: Floats
+) -> Floats:
+    """Apply `summarize_posterior`. Most pairs have only a prior, so their results are interpolated in a table."""
+    no_data = np.full(len(_PRIOR_GRID), np.nan)
+    table = summarize_posterior(mixture, no_data, no_data, _PRIOR_GRID, interval)
+    summary = np.array([np.interp(prior, _PRIOR_GRID, values) for values in table])
+    rows = np.flatnonzero(np.isfinite(estimate) | (tail[:, 0] > 0))
+    summary[:, rows] = summarize_posterior(mixture, estimate[rows], error[rows], prior[rows], interval, tail[rows])
+    return summary
+
+
 def _pair_keys(victim: Ints | int, aggressor: Ints | int) -> Ints:
     """Return integers that sort like the (victim, aggressor) pairs."""
     return np.asarray(victim, np.int64) << 32 | aggressor
+
+
+def _find_left_out(fits: Sequence[VictimFit | SparseFit], pairs: PairEstimates, options: EstimatorOptions) -> Mask:
+    """Return a mask of the pairs that have no column because their victim has too many."""
+    crowded = [fit for fit in fits if len(fit.columns) >= options.max_columns]
+    included = [key for fit in crowded for key in _pair_keys(fit.victim, fit.columns)]
+    is_crowded = np.isin(pairs.victim, [fit.victim for fit in crowded])
+    return is_crowded & ~np.isin(_pair_keys(pairs.victim, pairs.aggressor), included)
 
 
 def _find_related(pairs: PairEstimates, related: RelatedPairs, probability: Floats, slowdown: Floats) -> Mask:
