@@ -250,7 +250,7 @@ def test_install_upgrade_and_reinstall(chart_options: list[str]) -> None:
 
     with step("follow an alert to the fix"), sign_in() as get:
         # The pods above have not run for long enough to give a finding.
-        windows = simulate_windows(hours=3).to_pandas().dropna(axis=1, how="all").to_csv(index=False)
+        windows = simulate_windows(hours=3, slowdown=3.0).to_pandas().dropna(axis=1, how="all").to_csv(index=False)
         kubectl("exec", "-i", WRITER, "--", "sh", "-c", "cat > /tmp/windows.csv", stdin=windows)
         colocate("import", "windows", "/tmp/windows.csv", "--cluster", "imported")
         colocate("learn", "--cluster", "imported")

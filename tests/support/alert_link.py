@@ -26,7 +26,7 @@ class Alert(NamedTuple):
 
 
 def list_alerts(metrics: str, cluster: str) -> list[Alert]:
-    """Return a cluster's alerts, the most severe first, as if the pending ones had begun to fire."""
+    """Return a cluster's alerts, the most severe first."""
     series = [line.rpartition(" ")[0] for line in metrics.splitlines() if line.startswith(f"{METRIC}{{")]
     samples = [f"{name} 1 {int(time.time()) - 1}\n" for name in series]
     with tempfile.TemporaryDirectory() as directory:
