@@ -61,6 +61,8 @@ _MAX_CHANCE_SE = 2.5
 #: Only slowdowns of this many standard errors are removed from an input size. Removing the others would pass their
 #: errors on to the rest of the request.
 _CLEAR_SE = 2.0
+#: With fewer functions, even a victim without a possible verdict is fitted, because the predictions need its data.
+_MANY_FUNCTIONS = 100
 
 
 def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) -> VictimFit:
@@ -85,7 +87,8 @@ def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) ->
         return replace(fit, reason="no neighbours")
     # None of its pairs could get a verdict. The only slice of a history is fitted again when it grows or ends, so
     # these activations still count then. In one of several slices, they would be lost.
-    if not options.pooled and np.max(fit.effective_overlaps / design.work_share) < options.min_overlaps:
+    may_skip = not options.pooled and design.functions > _MANY_FUNCTIONS
+    if may_skip and np.max(fit.effective_overlaps / design.work_share) < options.min_overlaps:
         return replace(fit, reason="too few overlaps")
 
     exposures = select_exposures(design, rows, aggressors, pool_others=True)
