@@ -64,7 +64,6 @@ from rules.hpa.plugin import IntentInput
 from rules.plugins.no_history import NAME as NO_HISTORY_RULE
 from rules.plugins.pod_affinity_filter import NAME as POD_AFFINITY_RULE
 from rules.plugins.pod_affinity_filter import labels_exclude_nodes
-from rules.plugins.predicted_pairs import PredictedTerms, offer_predicted_terms
 from rules.registry import RULES
 from rules.runner_interface import RuleResults, RuleRunner, SkipCause, run_sequentially
 from rules.view.policy_settings import Mode, Policy
@@ -120,7 +119,6 @@ class Recommendation:
         nodes: The best nodes, best first.
         reasons: Explanations of the recommendation.
         avoided: The functions and workloads against which the pod gets a learned term.
-        predicted: Further terms for pairs that have not been measured. They are not in the affinity or the patch.
         hpa: Summary of the hardware intents that match the pod.
         hosts: Node and labels of a stream job's pod.
         disks: Summary of the disk plan.
@@ -144,7 +142,6 @@ class Recommendation:
     nodes: tuple[RankedNode, ...]
     reasons: tuple[Reason, ...]
     avoided: tuple[str, ...] = ()
-    predicted: PredictedTerms | None = None
     hpa: Mapping[str, Any] | None = None
     hosts: Mapping[str, Any] | None = None
     disks: Mapping[str, Any] | None = None
@@ -240,8 +237,8 @@ class Evaluation:
             for name, advice in self.advice_by_rule.items()
         )
 
-    def to_recommendation(self, *, with_predicted: bool = True) -> Recommendation:
-        """Render the ranked nodes and the explanations. The webhook has no use for the predicted terms."""
+    def to_recommendation(self) -> Recommendation:
+        """Render the ranked nodes and the explanations."""
         affinity, patch = _PLAIN_JSON_DECODER.decode(msgspec.json.encode((self.affinity, self.patch)))
         request = self.request
         intents = request.inputs.get(IntentInput)
@@ -256,7 +253,6 @@ class Evaluation:
             nodes=self._rank_nodes(),
             reasons=tuple(self._reasons()),
             avoided=self._list_avoided(),
-            predicted=self._offer_predicted_terms() if with_predicted else None,
             hpa=None if intents is None else intents.summary,
             hosts=None if stream_job is None else {"node": stream_job.node, "labels": stream_job.labels},
             disks=self.advice_by_rule["disks"].details() if "disks" in self.advice_by_rule else None,
@@ -294,11 +290,6 @@ class Evaluation:
         if advice is None or self.requirements_unmet:
             return ()
         return tuple((advice.details() or {}).get("avoided", ()))
-
-    def _offer_predicted_terms(self) -> PredictedTerms | None:
-        if "interference" not in self.advice_by_rule or self.requirements_unmet:
-            return None
-        return offer_predicted_terms(self.request, self.view, self.policy, self._list_avoided())
 
     def _estimate_harm(self) -> ExpectedHarm | None:
         if "interference" not in self.advice_by_rule:

@@ -158,15 +158,7 @@ def describe_node(node: RankedNode) -> str:
 
 
 def describe_webhook(recommendation: Recommendation) -> str:
-    """Say what the webhook would do with the pod, and which predicted terms it would not add."""
-    action = _describe_patch(recommendation)
-    if recommendation.predicted is None:
-        return action
-    names = join_names(recommendation.predicted.avoided, _MAX_NAMES)
-    return f"{action} It adds no term for {names} (predicted, not measured); -o yaml offers one."
-
-
-def _describe_patch(recommendation: Recommendation) -> str:
+    """Say what the webhook would do with the pod."""
     subject = f"In mode {recommendation.mode}, the webhook would"
     if recommendation.outcome != "patched":
         return f"{subject} not change the pod."

@@ -73,7 +73,7 @@ class Decider:
         evaluation, enrolment = self._evaluate(
             request, view, TrialPlan(plan.role) if is_own_result else plan, review, at
         )
-        recommendation = evaluation.to_recommendation(with_predicted=False)
+        recommendation = evaluation.to_recommendation()
         is_reinvocation = is_marked or plan.role.arm is not None
         keeps_terms = is_own_result or (
             is_reinvocation
