@@ -21,6 +21,8 @@ from rules.framework.advice import Json
 from rules.remedies.model.patches import read_mapping
 
 _SUFFIXES: Final = (".json", ".yaml", ".yml")
+#: Another kind in these API groups is a misspelled workload, which must not pass unchecked.
+_WORKLOAD_GROUPS: Final = ("apps", "batch")
 _HOOK_ANNOTATIONS: Final = ("helm.sh/hook", "argocd.argoproj.io/hook")
 #: An installation does not create an object that has only these hooks.
 _UNDEPLOYED_HOOKS: Final = frozenset({"test", "test-success", "test-failure", "Skip"})
@@ -233,6 +235,8 @@ def parse_release(documents: Iterable[tuple[Path, Any]], namespace: str | None =
             _validate(file, manifest, _with_spec(_WorkloadSpec) if "spec" in manifest else dict)
             sources = inputs.parse_pods(file, manifest, companions, namespace)
             release.workloads.extend(Workload(source, bool(hooks)) for source in sources)
+        elif _read_group(manifest) in _WORKLOAD_GROUPS and kind != "ControllerRevision":
+            raise BadInput(f"{file}: {name}: {manifest['apiVersion']} has no kind {kind}; check its spelling")
         elif _is_custom(manifest):
             if kind not in _PODLESS_KINDS and _read_group(manifest) not in _PODLESS_GROUPS:
                 release.unchecked.append(UncheckedObject(kind, own_namespace, name))

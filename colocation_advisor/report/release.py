@@ -81,7 +81,7 @@ def _outline_details(outlook: Outlook) -> Iterator[Block]:
     if outlook.patch:
         yield Patch(tuple(dump_yaml({"spec": outlook.patch["spec"]}).splitlines()))
     for change in outlook.action.changes if outlook.action else ():
-        yield Command(change.command) if change.command else Item("Change", change.summary)
+        yield Command(change.command) if change.command else Item("Change", f"{change.target}: {change.summary}")
 
 
 def _outline_notes(outlooks: Sequence[Outlook], unchecked: Sequence[UncheckedObject]) -> Iterator[Block]:

@@ -19,7 +19,7 @@ from rules.outlook.cluster import read_table
 from rules.outlook.replicas import list_sidecars
 from rules.outlook.turn import Turn, add_terms
 from rules.remedies.model.cluster import Cluster, kind_of
-from rules.remedies.model.patches import apply_patch
+from rules.remedies.model.patches import apply_patch, read_mapping
 from rules.remedies.model.pod_cpu import read_amounts, round_up
 from rules.remedies.model.reservations import format_quantity, round_up_bytes
 from rules.remedies.safety import MIN_SPREAD
@@ -133,7 +133,11 @@ def _raise_limits(turn: Turn, fix: Fix, obstacle: str) -> Turn:
     [container] = turn.replicas.spec["containers"]
     resources = {"limits": limits}
     # A request that equals its limit follows it, so that the pod keeps its quality-of-service class.
-    if requests := {name: amount for name, amount in limits.items() if len(set(read_amounts(container, name))) == 1}:
+    requests = {name: amount for name, amount in limits.items() if len(set(read_amounts(container, name))) == 1}
+    # A default request of a LimitRange must be stated, or the API server would raise it to the new limit.
+    effective = read_mapping(container, "resources", "requests")
+    declared = read_mapping(containers[0], "resources", "requests")
+    if requests := {name: effective[name] for name in limits if name in effective.keys() - declared} | requests:
         resources["requests"] = requests
     patch = {"containers": [{"name": container["name"], "resources": resources}]}
     raised = replace(turn, declared=turn.declared.with_spec(**apply_patch(spec, patch)))
@@ -153,7 +157,7 @@ def _unblock_rollout(turn: Turn, fix: Fix) -> None:
         fix.owner_spec["strategy"] = {"rollingUpdate": {"maxUnavailable": 1}}
     else:
         fix.sentences.append(
-            "Make room for one more pod, or set maxUnavailable to 1 if an interruption is acceptable."
+            "Set maxUnavailable to 1 if an interruption is acceptable. Otherwise let two pods run at once."
         )
 
 

@@ -214,7 +214,13 @@ class Turn:
             raise BadInput(
                 f"{replicas.workload}: maxSurge and maxUnavailable must be numbers or percentages"
             ) from None
-        if unavailable or not surge:
+        running = self.before.template(replicas.workload)
+        if unavailable or not surge or (running and _is_contained(replicas.owner_spec.get("template"), running)):
+            return
+        if self._volumes.exclusive:
+            claims = join_names(sorted(self._volumes.exclusive))
+            text = f"A rolling update may stall, because the old pod holds {claims}, which only one node can attach."
+            yield Risk(RiskKind.ROLLOUT, replicas.workload, [], text)
             return
         if replicas.count is None:  # A DaemonSet starts each new pod next to the old one.
             obstacle = _find_shortage(replicas, self.before, 1)
@@ -233,6 +239,17 @@ class Turn:
             if not obstacle:
                 break
         return obstacle
+
+
+def _is_contained(declared: Any, running: Any) -> bool:
+    """Return whether the running object has all that a manifest declares. The API server adds defaults to it."""
+    if isinstance(declared, Mapping) and isinstance(running, Mapping):
+        return all(
+            _is_contained(value, running.get(key)) for key, value in declared.items() if value or key in running
+        )
+    if isinstance(declared, list) and isinstance(running, list):
+        return len(declared) == len(running) and all(map(_is_contained, declared, running))
+    return bool(declared == running)
 
 
 def _find_shortage(replicas: Replicas, cluster: Cluster, count: int) -> str:

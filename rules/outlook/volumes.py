@@ -34,12 +34,14 @@ class Volumes:
         affinities: For each replica, the node affinity of each of its volumes that has one.
         new_claims: For each replica, the specs of the claims that are created for it, by name.
         immediate_class: The name of a class that picks a new volume's zone before the pod has a node, or "".
+        exclusive: The names of the claims that all replicas mount, but only one node can attach.
         doubts: Sentences on the volumes that are not modelled.
     """
 
     affinities: list[list[NodeTerms]] = field(default_factory=list)
     new_claims: list[dict[ClaimName, Json]] = field(default_factory=list)
     immediate_class: str = ""
+    exclusive: set[str] = field(default_factory=set)
     doubts: list[str] = field(default_factory=list)
 
 
@@ -49,7 +51,6 @@ def read_volumes(replicas: Replicas, cluster: Cluster, count: int, declared: Map
     namespace = replicas.namespace
     volumes = Volumes()
     users = Counter[str]()
-    exclusive = set()
     for replica in range(min(count, MAX_PLAYED)):
         volumes.affinities.append([])
         volumes.new_claims.append({})
@@ -75,10 +76,10 @@ def read_volumes(replicas: Replicas, cluster: Cluster, count: int, declared: Map
                 volumes.new_claims[-1][key] = spec | {"storageClassName": _find_class_name(cluster, spec)}
             modes = (spec or volume or {}).get("accessModes") or ()
             if template is None and modes and _SHARED_MODES.isdisjoint(modes) and not _is_local(volume, modes):
-                exclusive.add(name)
-    if exclusive:
+                volumes.exclusive.add(name)
+    if volumes.exclusive:
         users.update(_list_mounted_claims(cluster, namespace))
-    for name in sorted(exclusive):
+    for name in sorted(volumes.exclusive):
         if users[name] > 1:
             volumes.doubts.append(f"Several pods mount the claim {name}, but only one node can attach it.")
     del volumes.doubts[1:]  # The replicas would repeat it.

@@ -13,6 +13,7 @@ from colocation_advisor.report.release import outline_release
 from featurestore.snapshot import TABLES, empty_snapshot
 from jobs.release_input import parse_release
 from pipeline.collectors.cluster_state import read_release_state
+from pipeline.errors import BadInput
 from pipeline.records import KubeContext
 from rules.outlook.cluster import refresh_snapshot
 from rules.remedies.model.patches import apply_patch
@@ -334,3 +335,30 @@ def test_pod_without_a_safe_change_gets_the_fix_of_the_culprit():
     [outlook] = check(manifest(replicas=2), workload(HOG, ["b1"]), problems=[problem(action=0)], plan=plan)
     assert (outlook.answer, outlook.patch, outlook.action.title) == ("risky", None, f"Change {HOG}.")
     assert "fewer zones" in outlook.advice
+
+
+@pytest.mark.parametrize(("image", "answer"), [({}, "yes"), ({"image": "v2"}, "risky")])
+def test_only_a_changed_template_can_stall(image, answer):
+    assert summarise(manifest(WEB, app(5, **image), 3), workload(WEB, list(ZONES), app(5))) == [(answer, 3)]
+
+
+def test_an_update_may_stall_while_the_old_pod_holds_its_volume():
+    pod = {"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]}
+    data = [{"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data", "namespace": "shop"}}]
+    data[0]["spec"] = {"accessModes": ["ReadWriteOnce"]}
+    running = workload(WEB, ["a1"], app(), **pod) + storage_class()
+    [outlook] = check(manifest(WEB, app(image="v2"), pod=pod) + data, running)
+    assert [risk.kind for risk in outlook.risks] == ["rollout"]
+
+
+def test_a_higher_limit_keeps_the_default_request():
+    defaults = {"type": "Container", "default": {"memory": "1Gi"}, "defaultRequest": {"memory": "128Mi"}}
+    running = policy("LimitRange", "shop", limits=[defaults])
+    [outlook] = check(manifest(WEB, {"name": "app"}), running, peaks=[peak(WEB, "a1", 2)])
+    [container] = outlook.patch["spec"]["template"]["spec"]["containers"]
+    assert container["resources"] == {"limits": {"memory": "2304Mi"}, "requests": {"memory": "128Mi"}}
+
+
+def test_a_misspelled_workload_is_an_error():
+    with pytest.raises(BadInput, match="apps/v1 has no kind Deploymnet"):
+        check([manifest()[0] | {"apiVersion": "apps/v1", "kind": "Deploymnet"}])
