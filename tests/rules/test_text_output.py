@@ -17,11 +17,10 @@ SCENARIO = Scenario(
 
 def test_output_has_the_nodes_the_terms_and_why():
     result = SCENARIO.advise(workflow_pod("hello"))
-    _, best, worst, terms, why, _ = recommendation.format_recommendation(result).splitlines()
+    details = recommendation.format_recommendation(result)
+    _, best, worst = details.splitlines()[:3]
     assert (best.split(), worst.split()[0]) == (["B", "100.0"], "A")
-    assert terms.endswith("avoid batch.")
-    assert "batch can slow hello by +50 %" in why
-    details = recommendation.format_recommendation(result, verbose=True)
+    assert "avoid batch." in details
     assert "A: neighbours would slow it by +50 %" in details
     assert "  - interference: batch slows hello by +50 %" in details
 

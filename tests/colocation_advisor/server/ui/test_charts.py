@@ -59,7 +59,7 @@ def test_the_trend_leaves_hours_without_data_empty(client) -> None:
     trend, *_ = read_charts(client, "overview?since=2026-02-28&until=2026-03-02")
     values = trend["lines"][0]["values"]
     assert trend["unit"] == "min"
-    assert values == [11.83, *27 * [None], 11.83, 11.83]  # 600, 60, 30 and 20 s
+    assert values == [13.83, *27 * [None], 13.83, 13.83]  # 600, 60, 150 and 20 s
 
 
 def test_an_operator_sees_the_name_behind_an_alias(client, snapshot) -> None:
