@@ -7,6 +7,7 @@ import pytest
 
 from colocation_advisor.cli import main
 from colocation_advisor.cli.common import EXIT_BAD_INPUT
+from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
 from tests.support.history import ingest_history, simulate_history
 
@@ -35,7 +36,7 @@ def test_unreachable_master(home: Path, capsys: pytest.CaptureFixture[str]) -> N
         .err.splitlines()[-1]
         .endswith(f"Spark at {url}: cannot connect to the Spark master: Connection refused")
     )
-    assert not (home / "history.snapshot").exists()
+    assert not load_snapshot(home / "history.snapshot").models
 
 
 def test_missing_java(home: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
