@@ -102,7 +102,7 @@ class ProblemCard:
         problem: The problem.
         worst: Its first finding.
         status: Whether it still goes on.
-        consequence: A sentence on what else happened only during its shortages, or "".
+        consequence: Sentences on the callers that waited for its victims, and on what else began and ended with it.
         remedy: What to do, or what was done.
         action: The step of the plan that the remedy names, if any.
     """

@@ -8,19 +8,22 @@ from typing import Final
 from colocation_advisor.report import wording
 from colocation_advisor.report.blocks import Item, ProblemCard
 from featurestore.findings.acceptance import list_accepted
-from featurestore.findings.problems.titles import describe_consequences, describe_impact
+from featurestore.findings.problems.titles import describe_callers, describe_consequences, describe_impact
 from featurestore.records.finding_parts import Action, FindingState, Severity
-from featurestore.records.findings import Finding, Findings
+from featurestore.records.findings import Dependency, Finding, Findings
 from featurestore.records.problems import Problem
 from pipeline.formats import (
     Names,
     count_noun,
     format_duration,
+    format_duration_change,
+    join_names,
     format_share,
     join_workloads,
 )
 from pipeline.times import format_time
 
+_MAX_CALLERS: Final = 3
 _STATES: Final = {
     FindingState.ACTIVE: "Not fixed",
     FindingState.CHANGED: "Changed, and waiting for the load to return",
@@ -53,8 +56,13 @@ def outline_problems(
         if until := accepted.get(worst.subject):
             status += f", accepted until {until}"
         step = None if problem.action is None else findings.plan[problem.action]
-        consequence = describe_consequences(problem, [by_id[name] for name in problem.findings], names)
-        remedy = _describe_remedy(worst, step, findings, has_planned_problem=worst.problem_id in planned)
+        members = [by_id[name] for name in problem.findings]
+        sentences = (describe(problem, members, names) for describe in (describe_callers, describe_consequences))
+        consequence = " ".join(filter(None, sentences))
+        origin = by_id.get(worst.linked_id, worst) if isinstance(worst, Dependency) else worst
+        remedy = _describe_remedy(origin, step, findings, has_planned_problem=worst.problem_id in planned)
+        if origin.receipt and not step:
+            remedy = Item(remedy.label, remedy.text + _describe_callers_gain(origin, members, names))
         first = first_with_action.setdefault(problem.action, problem)
         if step and first is not problem:
             subject = join_workloads(first.culprits or first.victims, names, 1)
@@ -118,6 +126,18 @@ def _describe_remedy(
     if finding.needs_action:
         return Item("Fix", "No fix was found.")
     return Item("Fix", f"None is needed now. {finding.obstacle}".strip())
+
+
+def _describe_callers_gain(origin: Finding, members: Sequence[Finding], names: Names) -> str:
+    """Return a further sentence for the proof of a fix, with the latency of the worst callers, or ""."""
+    changes = []
+    for caller in members:
+        if isinstance(caller, Dependency) and caller.linked_id == origin.id and caller.receipt:
+            before_s = caller.receipt.before.latency_s
+            after_s = caller.receipt.after.latency_s
+            if before_s and after_s:
+                changes.append(f"{names[caller.victim]} {format_duration_change(before_s, after_s)}")
+    return f" Latency of its callers: {join_names(changes, _MAX_CALLERS)}." if changes else ""
 
 
 def describe_result(findings: Findings, problems: Sequence[ProblemCard]) -> str:

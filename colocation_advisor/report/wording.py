@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from featurestore.records.causes import CAUSES
+from featurestore.records.causes import CAUSES, Cause
 from featurestore.records.finding_parts import BaselineCheck, LostTime
 from featurestore.records.findings import (
     Coverage,
@@ -126,7 +126,8 @@ def describe_accounts(findings: Findings) -> str:
 
 def describe_background(findings: Findings, names: Names) -> str:
     """Give the cost of the harm that is too small for a problem, and its three largest contributors, or return ""."""
-    background = [finding for finding in findings.background if not finding.is_withdrawn]
+    # Inherited delay repeats that of its origin.
+    background = [each for each in findings.background if not (each.is_withdrawn or each.cause is Cause.DEPENDENCY)]
     has_latency = any(finding.request_s for finding in background)
     costs = defaultdict[str, float](float)
     for finding in background:

@@ -45,7 +45,7 @@ def identify_acceptance(finding: Finding) -> Subject:
 def list_acceptable(findings: Findings) -> list[Subject]:
     """Return the noisy neighbours, followed by the harm without a culprit that can alert."""
     subjects = [pair.subject for pair in findings.findings]
-    alerting = [each for each in findings.other_causes if CAUSES[each.cause].alerts]
+    alerting = [each for each in findings.other_causes if CAUSES[each.root_cause].alerts]
     subjects += [identify_acceptance(each) for each in alerting if each.incidents or not each.is_background]
     return list(dict.fromkeys(subjects))
 
@@ -108,7 +108,7 @@ def keep_acceptances(findings: Findings, previous: Findings) -> Findings:
 
 
 def _list_disruptive(findings: Findings) -> set[Subject]:
-    alerting = [each for each in findings.all_causes if CAUSES[each.cause].alerts]
+    alerting = [each for each in findings.all_causes if CAUSES[each.root_cause].alerts]
     return {identify_acceptance(finding) for finding in alerting if finding.disruptions}
 
 

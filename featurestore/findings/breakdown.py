@@ -21,18 +21,20 @@ from featurestore.arrow_conversion import to_frame
 from featurestore.findings.harm import add_harm
 from featurestore.findings.impact import is_only_estimated
 from featurestore.findings.loss_rows import cut_loss
-from featurestore.findings.problems.grouping import list_problems
-from featurestore.findings.problems.titles import describe_harm
+from featurestore.findings.problems.grouping import find_coinciding_problem, list_problems
+from featurestore.findings.problems.titles import describe_harm, describe_origin, describe_path
 from featurestore.findings.ranking import omit_kinds, shorten_names
 from featurestore.incidents import loss as incident_loss
 from featurestore.incidents.occurrences import select_period, select_victims
-from featurestore.records.causes import CAUSES, Cause
+from featurestore.records.causes import CAUSES, Cause, Scope
 from featurestore.records.finding_parts import Action, Breakdown, FindingState, Harm, SlowRevision, Suspect
-from featurestore.records.findings import BUSY_CLUSTER, Finding, Findings, SlowRollout
+from featurestore.records.findings import BUSY_CLUSTER, Dependency, Finding, Findings, SlowRollout
 from featurestore.records.hourly_loss import HOUR, Remainder, floor_hour, to_loss_table
+from featurestore.records.impact import IMPACT
 from featurestore.records.incidents import Incident
+from featurestore.records.problems import Problem
 from featurestore.store.timelines import read_requests, read_rollouts
-from pipeline.formats import count_noun, format_change, format_duration, format_duration_change, join_names
+from pipeline.formats import count_noun, format_change, format_duration, format_duration_change, join_names, join_workloads
 from pipeline.objects.revisions import Rollout
 from pipeline.records import Period
 from pipeline.times import format_period, format_time, is_past
@@ -47,16 +49,23 @@ _KEYS: Final[Mapping[Cause, str]] = {
     Cause.OUTSIDE_PODS: Cause.OUTSIDE_PODS.value,
     Cause.CPU_LIMIT: Cause.CPU_LIMIT.value,
     Cause.ROLLOUT: Cause.ROLLOUT.value,
+    Cause.DEPENDENCY: Cause.DEPENDENCY.value,
     Cause.OWN_LOAD: Cause.OWN_LOAD.value,
     Cause.SHARED_BACKEND: Cause.SHARED_BACKEND.value,
     Cause.SHARED_CAUSE: Cause.SHARED_BACKEND.value,
 }
 _UNEXPLAINED: Final = Cause.UNEXPLAINED.value
+#: Without metrics of its calls, a service that only waits for another one appears to have one of these causes.
+_MAY_BE_INHERITED: Final = (_UNEXPLAINED, Cause.SHARED_BACKEND.value, Cause.OWN_LOAD.value)
+_SETTLING_METRIC: Final = (
+    "A metric of its calls, such as OpenTelemetry's http.client.request.duration, would settle it."
+)
 #: The name of each key of `Breakdown.lost_s`.
 LOSS_NAMES: Final = {
     "neighbours": "noisy neighbours",
     **{cause.value: row.name for cause, row in CAUSES.items()},
     Cause.OVERCOMMITTED_NODE.value: "busy or overcommitted nodes",
+    Cause.DEPENDENCY.value: "waiting for the workloads and backends that it calls",
     _UNEXPLAINED: "unexplained",
 }
 #: A range was slower if its mean latency is this much above the usual one.
@@ -81,6 +90,7 @@ class RangeLatency:
         revisions: The slow revisions that ran in the range.
         notes: Sentences on what limits the answer.
         step: A clause on a step in the latency at a rollout that is not confirmed, or "".
+        slow_periods: The times of clear slowness that reach into the range.
     """
 
     workload: str
@@ -91,6 +101,7 @@ class RangeLatency:
     revisions: Sequence[SlowRevision]
     notes: list[str]
     step: str = ""
+    slow_periods: Sequence[tuple[datetime, datetime]] = ()
 
     @property
     def mean_s(self) -> float | None:
@@ -160,7 +171,18 @@ def read_range_latency(
         means_s = inside["latency_s"] / inside["requests"]
         fastest = inside[means_s <= means_s.quantile(0.25)]
         usual_s = fastest["latency_s"].sum() / fastest["requests"].sum()
-    return RangeLatency(workload, period, inside, float(usual_s), len(before) > 0, revisions, notes, step)
+    slow = _list_slow_periods(rows, inside, float(usual_s))
+    return RangeLatency(workload, period, inside, float(usual_s), len(before) > 0, revisions, notes, step, slow)
+
+
+def _list_slow_periods(rows: pd.DataFrame, inside: pd.DataFrame, usual_s: float) -> list[tuple[datetime, datetime]]:
+    """Return the runs of clearly slow windows that reach into a range, given the result of `read_requests`."""
+    mean_s = inside["latency_s"].sum() / inside["requests"].sum()
+    threshold_s = max((1 + IMPACT.own_cause) * usual_s, (usual_s + mean_s) / 2)
+    slow = rows[rows["latency_s"] >= threshold_s * rows["requests"]].sort_values("start_s")
+    runs = slow.groupby((slow["start_s"] > slow["end_s"].shift()).cumsum()).agg({"start_s": "min", "end_s": "max"})
+    runs = runs[runs["end_s"] > inside["start_s"].min()]
+    return [(_to_time(start_s), _to_time(end_s)) for start_s, end_s in runs.to_numpy()]
 
 
 def _describe_step(rows: pd.DataFrame, rollout: Rollout) -> str:
@@ -230,7 +252,7 @@ def explain_range(findings: Findings, latency: RangeLatency, loss: pa.Table, tra
     problems = [replace(each, action=fixes.get(each.id)) for each in list_problems(answer, answer.all_causes)]
     answer = replace(answer, problems=problems)
     notes = [*latency.notes, *_list_limits(rows, latency, trained)]
-    return replace(answer, breakdown=_build_breakdown(answer, latency, names, notes))
+    return replace(answer, breakdown=_build_breakdown(answer, findings, latency, names, notes))
 
 
 def _cut_loss(loss: pa.Table, incidents: Sequence[Incident], latency: RangeLatency) -> pd.DataFrame:
@@ -271,24 +293,31 @@ def _list_limits(rows: pd.DataFrame, latency: RangeLatency, trained: datetime | 
 
 
 def _build_breakdown(
-    answer: Findings, latency: RangeLatency, names: Mapping[str, str], notes: list[str]
+    answer: Findings, cluster: Findings, latency: RangeLatency, names: Mapping[str, str], notes: list[str]
 ) -> Breakdown:
     """Give each cause what its findings have in the range. The rest of the delay is unexplained."""
+    problems = {problem.id: problem for problem in cluster.problems}
     lost_s = dict.fromkeys(_KEYS.values(), 0.0)
     by_key = defaultdict[str, list[Finding]](list)
     for finding in answer.all_causes:
-        cause = BUSY_CLUSTER.cause if finding.problem_subject == BUSY_CLUSTER else finding.cause
-        if cause in _KEYS and finding.request_s:
-            lost_s[_KEYS[cause]] += finding.request_s
-            by_key[_KEYS[cause]].append(finding)
+        key = _find_key(finding, problems.get(finding.problem_id))
+        by_key[key].append(finding)
+        if key != _UNEXPLAINED:
+            lost_s[key] += finding.request_s or 0.0
     lost_s[_UNEXPLAINED] = max(latency.excess_s - sum(lost_s.values()), 0.0)
     main_cause = max(lost_s, key=lost_s.__getitem__) if any(lost_s.values()) else None
 
+    related = None
+    if main_cause in _MAY_BE_INHERITED:
+        owners = (problems.get(each.problem_id) for each in by_key[main_cause] if each.is_consequence)
+        related = next(filter(None, owners), None) or find_coinciding_problem(cluster, latency.slow_periods)
     reason = ""
     if main_cause == _UNEXPLAINED:
         reason = "mainly for an unknown reason"
     elif main_cause:
-        reason = f"mainly because of {_name_main_cause(by_key[main_cause], latency, names)}"
+        # A backend is only inferred from services that slow down together.
+        certainty = "possibly" if related or main_cause == Cause.SHARED_BACKEND else "mainly"
+        reason = f"{certainty} because of {_name_main_cause(by_key[main_cause], latency, names)}"
     measured = latency.measured
     name = names[latency.workload]
     failures = _describe_failures(answer, latency, names)
@@ -298,9 +327,10 @@ def _build_breakdown(
         sentence = f"{name} {', and '.join(filter(None, [failures, _describe_latency(latency, reason)]))}"
     if latency.step and latency.is_slower:
         sentence += f"; {latency.step}"
+    summary = f"From {format_period(measured.since, measured.until)}, {sentence}."
     return Breakdown(
         workload=latency.workload,
-        summary=f"From {format_period(measured.since, measured.until)}, {sentence}.",
+        summary=f"{summary} {_describe_related(related, latency.workload, names)}" if related else summary,
         since=measured.since,
         until=measured.until,
         mean_latency_s=latency.mean_s,
@@ -312,12 +342,35 @@ def _build_breakdown(
     )
 
 
+def _find_key(finding: Finding, problem: Problem | None) -> str:
+    """Return the key of `Breakdown.lost_s` for a finding, given its problem if that is listed."""
+    if finding.problem_subject == BUSY_CLUSTER:
+        return _KEYS[BUSY_CLUSTER.cause]
+    if CAUSES[finding.cause].scope is Scope.TIME and problem:  # The other slow services tell what it is.
+        return _UNEXPLAINED if finding.is_consequence else _KEYS.get(_find_shared_cause(problem), _UNEXPLAINED)
+    return _KEYS.get(finding.cause, _UNEXPLAINED)
+
+
+def _find_shared_cause(problem: Problem) -> Cause:
+    return Cause.UNEXPLAINED if problem.cause is Cause.DEPENDENCY else problem.cause
+
+
+def _describe_related(problem: Problem, workload: str, names: Mapping[str, str]) -> str:
+    others = [name for name in problem.victims if name != workload]
+    victims = f" Its victims: {join_workloads(others, names, 3)}." if len(others) > 1 else ""
+    return f"Possibly related, because it began and ended at the same times: {problem.title}{victims} {_SETTLING_METRIC}"
+
+
 def _name_main_cause(findings: Sequence[Finding], latency: RangeLatency, names: Mapping[str, str]) -> str:
     """Name the problem that cost most among some findings of one kind."""
     costs = defaultdict[str, float](float)
     for finding in findings:
         costs[finding.problem_id] += finding.request_s or 0.0
     worst = max(findings, key=lambda finding: (costs[finding.problem_id], finding.request_s))
+    if isinstance(worst, Dependency):
+        return f"its calls: {describe_path(worst, names)}"
+    if worst.cause is Cause.UNEXPLAINED:
+        return CAUSES[Cause.SHARED_BACKEND].name
     if worst.cause is Cause.ROLLOUT and latency.revisions:
         return f"the rollout at {format_time(latency.revisions[-1].start)}"
     return _name_cause(worst, names)
@@ -325,6 +378,8 @@ def _name_main_cause(findings: Sequence[Finding], latency: RangeLatency, names: 
 
 def _name_cause(finding: Finding, names: Mapping[str, str]) -> str:
     subject = finding.subject
+    if isinstance(finding, Dependency):
+        return f"its calls to {describe_origin(finding, names)}"
     if finding.problem_subject == BUSY_CLUSTER and not finding.incidents:
         return CAUSES[Cause.CROWDING].name
     if subject.aggressor:
@@ -335,7 +390,8 @@ def _name_cause(finding: Finding, names: Mapping[str, str]) -> str:
 
 def _describe_failures(answer: Findings, latency: RangeLatency, names: Mapping[str, str]) -> str:
     """Return the predicate on the pods and the requests that were lost in the range, or ""."""
-    causes = {name: _name_cause(finding, names) for finding in answer.all_causes for name in finding.incidents}
+    direct = [finding for finding in answer.all_causes if not isinstance(finding, Dependency)]
+    causes = {name: _name_cause(finding, names) for finding in direct for name in finding.incidents}
     exits = defaultdict[str, Counter[str]](Counter)
     for incident in answer.incidents:
         if incident.diagnosis is Cause.REMOVAL:

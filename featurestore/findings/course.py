@@ -231,7 +231,7 @@ def _group_hours(loss: pa.Table) -> dict[Subject, pd.DataFrame]:
         rows[_LATENCY_SUMS] += sums[_LATENCY_SUMS].fillna(0.0)
     rows = rows[rows["cause"].isin(list(Cause))].astype({"is_measured": bool})
     numbers = rows.drop(
-        columns=[*SUBJECT, "source", "resource", "origin", "minutes"]
+        columns=[*SUBJECT, "source", "resource", "origin", "path", "address", "minutes"]
     ).copy()  # Strings make each selection slow.
     groups = numbers.groupby([rows[name] for name in SUBJECT])
     return {msgspec.convert(names, Subject): hours for names, hours in groups}

@@ -13,6 +13,7 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame, to_records
+from featurestore.findings.dependencies import add_callers_cost
 from featurestore.findings.impact import add_impact
 from featurestore.findings.loss_rows import NAMES, identify_loss, index_subjects, select_causes, select_loss
 from featurestore.records.causes import CAUSES, Cause
@@ -152,7 +153,7 @@ def add_harm(findings: Findings, loss: pa.Table, period: Period) -> Findings:
             finding = replace(finding, wait_s=harm.wait_s, wait_s_per_day=per_day(harm.wait_s), measured_hours=hours)
         causes.append(finding)
     return replace(
-        add_impact(findings.with_causes(causes), loss),
+        add_impact(add_callers_cost(findings.with_causes(causes)), loss),
         lost_time=_build_account(loss, "request_s", findings.days),
         waiting=_build_account(loss, "wait_s", findings.days),
         gaps=_join_gaps(loss),
@@ -234,7 +235,7 @@ def _split(rows: Iterable[Mapping[str, Any]], measure: str, days: float) -> Lost
             aggressors[row["aggressor"]] += daily
         elif row["cause"] in _CROWDING:
             crowding += daily
-        elif measure == "wait_s" or row["cause"] == Cause.CPU_LIMIT:
+        elif measure == "wait_s" or row["cause"] in (Cause.CPU_LIMIT, Cause.DEPENDENCY):
             excluded[row["cause"]] += daily
         else:
             unexplained += daily

@@ -22,7 +22,7 @@ from featurestore.findings.loss_rows import identify_loss, index_subjects, selec
 from featurestore.numeric.minutes import MINUTES_PER_HOUR, MinuteIndex, flag_lasting
 from featurestore.records.causes import CAUSES, Cause
 from featurestore.records.finding_parts import Severity
-from featurestore.records.findings import CpuLimit, Finding, Findings, NoisyNeighbour, OwnLoad, SharedCause
+from featurestore.records.findings import CpuLimit, Finding, Findings, NoisyNeighbour, SharedCause
 from featurestore.records.hourly_loss import Remainder
 from featurestore.records.impact import IMPACT, Spell
 from featurestore.records.verdicts import PRESSURES
@@ -279,7 +279,7 @@ def add_impact(findings: Findings, loss: pa.Table) -> Findings:
 def rate_delay(findings: Sequence[Finding], delay: Delay) -> Severity | None:
     """Return the severity of the delay of one group of findings, or None for background."""
     impact = float(delay.measure_impacts().max())
-    is_internal = all(CAUSES[finding.cause].is_internal for finding in findings)
+    is_internal = all(CAUSES[finding.root_cause].is_internal for finding in findings)
     has_spell = delay.flag_spells(delay.service_factor, IMPACT.own_cause_spells).any()
     if is_internal and impact < IMPACT.own_cause and not has_spell:
         return None
@@ -292,7 +292,7 @@ def rate_delay(findings: Sequence[Finding], delay: Delay) -> Severity | None:
     severity = next((severity for severity, applies in rules.items() if applies), None)
 
     per_request_s = max(delay.per_request_s, impact * delay.usual.per_request_s)
-    is_even_load = all(isinstance(finding, OwnLoad) and not finding.origin for finding in findings)
+    is_even_load = all(finding.root_cause is Cause.OWN_LOAD and not finding.origin for finding in findings)
     only_informs = (
         not delay.is_waiting and per_request_s < IMPACT.min_delay_s,
         delay.is_waiting and _is_expected_to_wait(findings[0].victim),

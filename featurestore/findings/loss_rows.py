@@ -12,8 +12,8 @@ import pyarrow.compute as pc
 from featurestore.array_types import Ints
 from featurestore.arrow_conversion import factorize_rows, to_codes, to_floats, to_frame, unique_strings
 from featurestore.numeric.minutes import MINUTES_PER_HOUR, MinuteIndex, encode_minutes, to_minute
-from featurestore.records.causes import CAUSES, Cause, Scope
-from featurestore.records.findings import Finding, Subject, classify_finding, identify_node_finding
+from featurestore.records.causes import Cause
+from featurestore.records.findings import Finding, Subject, identify_row
 from featurestore.records.hourly_loss import AFFECTED, SUBJECT, floor_hour
 from featurestore.records.impact import IMPACT
 from pipeline.records import Period
@@ -79,18 +79,9 @@ def index_subjects(loss: pa.Table) -> tuple[list[Subject], Ints]:
     positions: dict[Subject, int] = {}
     position_of_key = []
     for codes in keys.tolist():
-        subject = _name_subject(*(text[code] for text, code in zip(texts, codes, strict=True)))
+        subject = identify_row(*(text[code] for text, code in zip(texts, codes, strict=True)))
         position_of_key.append(positions.setdefault(subject, len(positions)))
     return list(positions), np.array(position_of_key, np.int64)[key]
-
-
-def _name_subject(name: str, victim: str, aggressor: str, node: str, resource: str, origin: str) -> Subject:
-    cause = Cause(name)
-    if cause is Cause.CROWDING:  # Its rows name the workloads that add to the load, but accuse none.
-        return Subject(cause, victim)
-    if CAUSES[cause].scope is Scope.RESOURCE:
-        return identify_node_finding(cause, victim, node, resource, origin)
-    return Subject(cause, victim, aggressor, node, classify_finding(cause, resource))
 
 
 def list_periods(loss: pa.Table, causes: Collection[Cause]) -> dict[Subject, list[tuple[datetime, datetime]]]:

@@ -12,6 +12,7 @@ import dataclasses
 import hmac
 import secrets
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -21,6 +22,7 @@ from msgspec.structs import replace
 
 from featurestore.findings import published, visible_fields
 from featurestore.findings.fixes import write_receipt
+from featurestore.findings.foreign_callees import hide_callees, identify_for_caller
 from featurestore.findings.harm import add_harm
 from featurestore.findings.pair_plots import PairPlot, Series
 from featurestore.findings.problems.grouping import join_findings
@@ -36,6 +38,7 @@ from featurestore.records.finding_parts import (
     Receipt,
 )
 from featurestore.records.findings import (
+    Dependency,
     Finding,
     Findings,
     NodeFinding,
@@ -100,6 +103,8 @@ def list_team_ids(snapshot: Snapshot, finding: Finding) -> list[str]:
     problem = (replace(finding, origin="") if isinstance(finding, SlowReplica) else finding).problem_subject
     # `join_findings` tells two shared backends apart by a victim.
     subjects = [finding.subject, problem, problem._replace(victim=finding.subject.victim)]
+    if isinstance(finding, Dependency):
+        subjects.append(identify_for_caller(finding, partial(disguise, snapshot)))
     aliased = []
     for subject in subjects:
         aliased += [
@@ -110,8 +115,11 @@ def list_team_ids(snapshot: Snapshot, finding: Finding) -> list[str]:
     return [each.id for each in subjects + aliased]
 
 
-def identify_for_victim(snapshot: Snapshot, subject: Subject, function_teams: Mapping[str, str]) -> str:
+def identify_for_victim(snapshot: Snapshot, finding: Finding, function_teams: Mapping[str, str]) -> str:
     """Return the ID that the victim's team knows a finding by, given the result of `map_function_teams`."""
+    if isinstance(finding, Dependency):
+        return identify_for_caller(finding, partial(disguise, snapshot)).id
+    subject = finding.subject
     if not subject.aggressor:
         return subject.id
     sides = (subject.victim, subject.aggressor)
@@ -210,6 +218,9 @@ def restrict_snapshot(snapshot: Snapshot, namespace: Namespace, period: Period |
     """
     cluster = namespace.cluster
     selected = select_namespace(snapshot, namespace)
+    findings = published.read_plan(selected, cluster) or Findings()
+    findings, loss = hide_callees(findings, selected["hourly_loss"], partial(disguise, snapshot))
+    selected = dataclasses.replace(selected, tables={**selected.tables, "hourly_loss": loss})
     incidents = published.read_incidents(selected, cluster)
     view = _TeamView(snapshot, namespace)
     tables = {
@@ -224,7 +235,6 @@ def restrict_snapshot(snapshot: Snapshot, namespace: Namespace, period: Period |
     tables["pair_plots"] = view.rename_rows(pa.Table.from_pylist(plots, TABLES["pair_plots"]))
     visible_incidents = list(map(view.show_incident, incidents))
     tables["incidents"] = _encode_incidents(cluster, visible_incidents)
-    findings = published.read_plan(selected, cluster) or Findings()
     if period := period or published.find_recent_period(select_harm(snapshot, namespace), cluster):
         findings = add_harm(findings, published.read_loss(selected, cluster, period), period)
     tables["plans"] = _encode_findings(cluster, join_findings(view.show_findings(findings), visible_incidents))
@@ -327,6 +337,9 @@ class _TeamView:
     def show_findings(self, findings: Findings) -> Findings:
         causes = {finding.id: self._show_finding(finding) for finding in findings.all_causes}
         new_ids = {old_id: finding.id for old_id, finding in causes.items()}
+        for name, finding in causes.items():
+            if isinstance(finding, Dependency):
+                causes[name] = replace(finding, linked_id=new_ids.get(finding.linked_id, ""))
         own_steps = len(findings.team_plans[self._namespace.name])
         actions = {each.id: self._show_action(each, new_ids, is_own=each.rank <= own_steps) for each in findings.plan}
         plan = [replace(actions[each.id], alternatives=_show_alternatives(each, actions)) for each in findings.plan]
@@ -381,7 +394,7 @@ class _TeamView:
         own_roles = self._list_own_roles(finding)
         if "victim" not in own_roles:
             fields = _round_ratios(fields) | {"impact": None}  # It would reveal the share of affected requests.
-        for role, workload in _read_fields(finding, (*_ROLES, "related")).items():
+        for role, workload in _read_fields(finding, (*_ROLES, "related", "culprit")).items():
             fields[role] = self._rename(workload)
         for role, workloads in _read_fields(finding, ("underrequested", "suspects")).items():
             fields[role] = list(filter(self._owns, workloads))
@@ -390,14 +403,14 @@ class _TeamView:
         else:
             harm = _round_ratios(_read_fields(finding.harm, visible_fields.FOREIGN_HARM))
             fields["harm"] = Harm(**harm)
-        if "aggressor" in own_roles and not isinstance(finding, SlowReplica):
+        if "aggressor" in own_roles and not isinstance(finding, SlowReplica | Dependency):
             fields["origin"] = finding.origin
         if isinstance(finding, SlowReplica):
             fields["detail"] = "the platform team can see what sets its node apart"
         elif isinstance(finding, NodeFinding):
             fields["detail"] = finding.detail
             fields["slowdown"] = None  # It is a mean over foreign victims too.
-        if own_roles == _ROLES:
+        if own_roles == _ROLES and not isinstance(finding, Dependency):
             fields["change"] = finding.change
         if finding.receipt:
             fields["receipt"] = _show_receipt(finding.receipt, own_roles)

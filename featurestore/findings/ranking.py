@@ -13,6 +13,7 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame, to_records
+from featurestore.findings.dependencies import link_dependencies, list_dependencies
 from featurestore.findings.harm import add_harm, weigh_harm
 from featurestore.findings.loss_rows import identify_loss, list_periods
 from featurestore.incidents.occurrences import drop_repeated_plots, select_period, select_victims
@@ -21,6 +22,7 @@ from featurestore.records.finding_parts import SlowRevision, WorstOccurrence
 from featurestore.records.findings import (
     RECORDS,
     CpuLimit,
+    Dependency,
     Finding,
     Findings,
     MemoryLimit,
@@ -69,7 +71,7 @@ from pipeline.workload_names import WorkloadName
 MIN_REMOTE_SLOWDOWN: Final = 0.05
 
 NO_CALLS_NOTE: Final = (
-    "Without service mesh metrics, the advisor cannot see which workloads call each other. Before you separate two"
+    "Without metrics of calls, the advisor cannot see which workloads call each other. Before you separate two"
     " workloads, check whether the victim calls the aggressor: it may be slow only because it waits for the answers."
 )
 
@@ -152,6 +154,7 @@ def build_findings(
         *_list_node_causes(evidence.node_causes, is_reported),
         *_list_service_slowdowns(workloads, pairs, loss, evidence.latency_metrics),
         *_list_rollouts([each for each in evidence.revisions if is_reported(each.workload)], evidence.loss),
+        *list_dependencies(loss, since),
     ]
     by_subject = {finding.subject: _add_suspects(finding, incidents) for finding in estimated}
     is_doubted = pairs["reason"].eq(Reason.BRIEF_INCIDENT)
@@ -192,7 +195,7 @@ def build_findings(
     ).with_causes([by_subject[subject] for subject in sorted(by_subject)])
     if evidence.period is not None:
         findings = add_harm(findings, loss, evidence.period)
-    return rank_findings(findings)
+    return rank_findings(link_dependencies(findings))
 
 
 def rank_findings(findings: Findings) -> Findings:
@@ -321,6 +324,8 @@ def shorten_names(findings: Findings) -> dict[str, str]:
             names.add(finding.related)
         if isinstance(finding, NodeFinding):
             names.update(finding.suspects)
+        if isinstance(finding, Dependency):
+            names.update([*finding.path, finding.culprit])
     for incident in findings.incidents:
         names |= incident.workloads
     for group in findings.neighbours:
@@ -428,11 +433,11 @@ def _list_service_slowdowns(
 ) -> Iterator[OtherCause]:
     """Yield the causes that do not depend on a node, each with the periods of its loss."""
     measured = [Cause.UNEXPLAINED, Cause.CROWDING]
-    periods = list_periods(loss, [*measured, Cause.OWN_LOAD, Cause.SHARED_BACKEND, Cause.SHARED_CAUSE])
+    periods = list_periods(loss, [*measured, Cause.CPU_LIMIT, Cause.OWN_LOAD, Cause.SHARED_BACKEND, Cause.SHARED_CAUSE])
     findings = [*_list_own_causes(workloads, latency_metrics), *_list_shared_causes(pairs)]
     findings += [RECORDS[subject.cause](victim=subject.victim) for subject in periods if subject.cause in measured]
     for finding in findings:
-        if isinstance(finding, ServiceSlowdown):
+        if isinstance(finding, ServiceSlowdown | CpuLimit):
             yield replace(finding, periods=periods.get(identify_loss(finding), []))
         else:
             yield finding

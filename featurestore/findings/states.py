@@ -15,7 +15,7 @@ from featurestore.findings.course import Course
 from featurestore.findings.fixes import Retest
 from featurestore.findings.impact import list_felt
 from featurestore.records.finding_parts import FindingState, FixVerdict, Harm, KnownChange, Receipt, Severity
-from featurestore.records.findings import Crowding, Finding, Findings, SomeFinding, Unexplained
+from featurestore.records.findings import Crowding, Dependency, Finding, Findings, SomeFinding, Unexplained
 from featurestore.records.hourly_loss import RETENTION
 
 #: An unproven finding that has lost its evidence stays in the list for this long after its last change of state.
@@ -34,6 +34,9 @@ _KEPT_FIELDS: Final = (
     "last_seen",
     "part_of",
     "is_in_crowd",
+    "path",
+    "origin_id",
+    "address",
 )
 
 
@@ -164,7 +167,7 @@ def keep_unsupported(previous: Findings, findings: Findings) -> Findings:
         if finding.id in present or not (is_recent or finding.state.is_open):
             continue
         # These were never shown, or accused nobody.
-        is_forgettable = finding.is_background or isinstance(finding, Unexplained | Crowding)
+        is_forgettable = finding.is_background or isinstance(finding, Unexplained | Crowding | Dependency)
         if is_forgettable and finding.id not in linked:
             continue
         if finding.is_solved:

@@ -38,7 +38,7 @@ FINDING: Final = (
     "may_alert",
     "has_consent",
 )
-#: The further fields of a finding whose victim is in the team.
+#: The further fields of a finding whose victim is in the team. `foreign_callees` has cut the path of a dependency.
 OWN_LOSS: Final = (
     "harm",
     "usage",
@@ -46,6 +46,12 @@ OWN_LOSS: Final = (
     "containers",
     "grew_steadily",
     "revisions",
+    "path",
+    "origin_id",
+    "address",
+    "linked_id",
+    "origin_cause",
+    "origin_state",
     "request_s",
     "latency_cost_s_per_day",
     "wait_s",

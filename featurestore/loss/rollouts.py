@@ -5,7 +5,8 @@ with calipers; Cochran and Rubin, Sankhya A 35 (1973) 417). Its *rise* is the di
 """
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final
 
@@ -56,10 +57,13 @@ def find_slow_revisions(
     reach_s = SlowRevision.COMPARED.total_seconds()
     rows_of = to_frame(windows.select(["workload"])).groupby("workload", observed=True).indices
     windows = windows.combine_chunks()  # Otherwise each take() would do this.
+    serving = _list_serving_pods(windows)
+    rollouts_of = {
+        str(name): list_rollouts(zip(pods["pod"], pods["start_s"], pods["end_s"], strict=True))
+        for name, pods in serving.groupby("workload")
+    }
     revisions = []
-    for name, pods in _list_serving_pods(windows).groupby("workload"):
-        workload = str(name)
-        rollouts = list_rollouts(zip(pods["pod"], pods["start_s"], pods["end_s"], strict=True))
+    for workload, rollouts in rollouts_of.items():
         if not rollouts or is_batch(workload):
             continue
         own = _read_latencies(windows.take(np.asarray(rows_of[workload])))
@@ -72,7 +76,8 @@ def find_slow_revisions(
             if latencies_s is None:
                 continue
             old_s, new_s = latencies_s
-            if _have_others_slowed(nearby, rollout, math.log(new_s / old_s), _list_callers(workload, calls)):
+            others = _Others(nearby, rollouts_of, calls)
+            if others.have_slowed(workload, rollout, math.log(new_s / old_s)):
                 continue
             end_s = _find_end(own[own["start_s"] < limit_s], rollout, rollouts, math.sqrt(old_s * new_s))
             start, end = (datetime.fromtimestamp(at, UTC) for at in (rollout.start_s, end_s))
@@ -194,38 +199,55 @@ def _stays_slower(new: pd.DataFrame) -> bool:
     return bool(np.median(by_time) >= _MIN_RISE and min(first, middle, last) >= _CLEAR_RISE and not is_fading)
 
 
-def _list_callers(workload: str, calls: Collection[tuple[str, str]]) -> set[str]:
-    """Return a workload and all that wait for it, directly or through others."""
-    callers = {workload}
+def _list_callers(workloads: Collection[str], calls: Collection[tuple[str, str]]) -> set[str]:
+    """Return some workloads and all that wait for them, directly or through others."""
+    callers = set(workloads)
     while further := {caller for caller, callee in calls if callee in callers} - callers:
         callers |= further
     return callers
 
 
-def _have_others_slowed(windows: pa.Table, rollout: Rollout, own_rise: float, ignored: Collection[str]) -> bool:
-    """Return whether other services became slower at the same time, which suggests a shared backend."""
-    rows = _read_latencies(windows.select(["time", "seconds", "workload", "pod", "requests", "latency_sum_s"]))
-    rows = rows[~rows["workload"].isin(ignored)]
-    fastest = rows.groupby(["workload", "start_s"])["log_latency"].min().reset_index()
-    is_before = fastest["start_s"] < rollout.start_s
-    before = fastest[is_before].groupby("workload")["log_latency"].quantile(0.75)
-    after = fastest[~is_before].groupby("workload")["log_latency"].median()
-    rises = (after - before).dropna()
-    # The latency of any service drifts a little, which cannot explain a much larger rise.
-    min_rise = min(own_rise / 2, _MIN_RISE)
-    n_slowed = 0
-    for workload in rises.index[rises >= min_rise]:
-        n_slowed += not _is_explained(_describe_conditions(windows, workload), rollout.start_s, min_rise)
-        if n_slowed > _CHANCE_SHARE * len(rises):
-            return True
-    return False
+@dataclass(frozen=True)
+class _Others:
+    """The `windows` of all services around a rollout, their own `rollouts`, and their `calls`."""
 
+    windows: pa.Table
+    rollouts: Mapping[str, Sequence[Rollout]]
+    calls: Collection[tuple[str, str]]
 
-def _is_explained(rows: pd.DataFrame, since_s: float, min_rise: float) -> bool:
-    """Return whether a service that has slowed down since a time is as fast as before under the same conditions."""
-    is_before = rows["start_s"] < since_s
-    matched = _match_windows(rows[is_before], rows[~is_before])
-    return len(matched) >= _MATCHES and matched["rise"].median() < min_rise
+    def have_slowed(self, workload: str, rollout: Rollout, own_rise: float) -> bool:
+        """Return whether other services became slower at the same time, which suggests a shared backend.
+
+        The workload's callers do not count. Neither do services that have a known reason, or their callers.
+        """
+        columns = ["time", "seconds", "workload", "pod", "requests", "latency_sum_s"]
+        rows = _read_latencies(self.windows.select(columns))
+        rows = rows[~rows["workload"].isin(_list_callers([workload], self.calls))]
+        fastest = rows.groupby(["workload", "start_s"])["log_latency"].min().reset_index()
+        is_before = fastest["start_s"] < rollout.start_s
+        before = fastest[is_before].groupby("workload")["log_latency"].quantile(0.75)
+        after = fastest[~is_before].groupby("workload")["log_latency"].median()
+        rises = (after - before).dropna()
+        # The latency of any service drifts a little, which cannot explain a much larger rise.
+        min_rise = min(own_rise / 2, _MIN_RISE)
+        slowed = set(rises.index[rises >= min_rise])
+        explained = {name for name in slowed if self._has_known_reason(name, rollout.start_s, min_rise)}
+        return len(slowed - _list_callers(explained, self.calls)) > _CHANCE_SHARE * len(rises)
+
+    def _has_known_reason(self, workload: str, since_s: float, min_rise: float) -> bool:
+        """Return whether a service's slowdown since a time follows from its conditions, or from another rollout."""
+        all_rows = _read_latencies(self.windows.filter(pc.field("workload") == workload))
+        for rollout in self.rollouts.get(workload, ()):
+            if abs(rollout.start_s - since_s) > _WARM_UP_S and _has_step(all_rows, rollout):
+                return True
+        rows = _describe_conditions(self.windows, workload)
+        before = rows[rows["start_s"] < since_s]
+        after = rows[rows["start_s"] >= since_s]
+        matched = _match_windows(before, after)
+        if len(matched) >= _MATCHES:
+            return bool(matched["rise"].median() < min_rise)
+        was_in_incidents = 2 * len(after) < (all_rows["start_s"] >= since_s).sum()
+        return bool(was_in_incidents or after["waiting"].median() > before["waiting"].median() + _CALIPERS["waiting"])
 
 
 def _find_end(rows: pd.DataFrame, rollout: Rollout, rollouts: Sequence[Rollout], slow_s: float) -> float:

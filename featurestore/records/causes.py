@@ -30,6 +30,8 @@ class Cause(StrEnum):
     CROWDING = auto()
     #: A whole service was slow, and no other cause explains most of it.
     UNEXPLAINED = auto()
+    #: A service waited for a workload or a backend that it calls.
+    DEPENDENCY = auto()
     #: A pod crashed, or reached its own limit of storage.
     OWN_FAILURE = auto()
     #: Kubernetes ended a pod that had not failed, as in a drain or a preemption.
@@ -64,6 +66,8 @@ class Scope(Enum):
     PLACE = auto()
     #: The times at which services are slow on all nodes.
     TIME = auto()
+    #: The workload or backend in which the delay began. If its cause is known, the callers join that problem.
+    ORIGIN = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,6 +145,7 @@ CAUSES: Final[Mapping[Cause, CauseRow]] = {
     Cause.ROLLOUT: CauseRow(
         "a rollout", scope=Scope.VICTIM, sentence="{victims} {were} slower since {cause}", is_internal=True
     ),
+    Cause.DEPENDENCY: CauseRow("a slow dependency", scope=Scope.ORIGIN, is_internal=True),
 }
 
 

@@ -20,6 +20,17 @@ class ContentionKind(StrEnum):
     UNKNOWN = "unknown"
 
 
+class OriginState(StrEnum):
+    """What the windows show of a callee that was slow for no known reason."""
+
+    NOT_SHORT = "not_short"
+    #: It waited for a CPU or a disk, or its node was nearly full.
+    SHORT = "short"
+    THROTTLED = "throttled"
+    #: It has no windows, as an external backend.
+    UNKNOWN = "unknown"
+
+
 class ActionKind(StrEnum):
     """What an action of the plan does."""
 
@@ -132,7 +143,8 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
         usual_latency_s: Its typical latency before then, or else the mean in the fastest quarter of that time.
         main_cause: The key of the largest entry of `lost_s`, or None if nothing was lost.
         lost_s: Request seconds lost to ``neighbours``, ``slow_node``, ``overcommitted_node``, ``cpu_limit``,
-            ``outside_pods``, ``rollout``, ``own_load`` and ``shared_backend``, and the ``unexplained`` rest.
+            ``outside_pods``, ``rollout``, ``dependency``, ``own_load`` and ``shared_backend``, and the
+            ``unexplained`` rest.
         suspects: Those of the problems that harmed it, the most urgent problem first.
         notes: Sentences on what limits the answer.
     """
@@ -313,7 +325,8 @@ class LostTime(msgspec.Struct, frozen=True):
         crowding_s_per_day: The part that the load of all other pods together explains.
         unexplained_s_per_day: Request time that no pod explains, such as that on slow nodes. It is not in the total.
         excluded: Waiting that is not in the total: for a pod's own ``cpu_limit`` (an upper bound), for its
-            ``own_threads``, for ``memory``, and the ``unexplained`` rest.
+            ``own_threads``, for ``memory``, and the ``unexplained`` rest. For request time, that of a ``cpu_limit``,
+            and the ``dependency`` that a caller inherited, unless only the caller measured a neighbour's harm.
     """
 
     total_s_per_day: float

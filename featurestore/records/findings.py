@@ -6,7 +6,7 @@ A *finding* is one victim with one aggressor and kind of resource, or with one o
 """
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import Final, NamedTuple, TypeVar, get_args
 
@@ -27,6 +27,7 @@ from featurestore.records.finding_parts import (
     Improvement,
     KnownChange,
     Latency,
+    OriginState,
     Receipt,
     Reference,
     Severity,
@@ -47,11 +48,14 @@ from featurestore.records.verdicts import PRESSURES, Reason, Signal, Verdict
 from featurestore.schemas import WINDOW_MIN_EFFECT
 from pipeline.inventory import Inventory
 
+#: Stands for a callee in another namespace whose address the caller has not reported.
+UNKNOWN_BACKEND: Final = "backend"
+
 
 class Subject(NamedTuple):
     """What identifies a finding from one scan to the next. Names that do not apply to its cause are empty.
 
-    `source` tells the shortages of one node apart; see `identify_node_finding`.
+    `source` tells the shortages of one node apart (see `identify_node_finding`), and the origins of inherited delay.
     """
 
     cause: Cause
@@ -86,6 +90,23 @@ def identify_node_finding(cause: Cause, victim: str, node: str, resource: str, o
     return Subject(cause, victim, node=node, kind=classify_finding(cause, resource), source=" ".join(parts))
 
 
+def identify_row(name: str, victim: str, aggressor: str, node: str, resource: str, origin: str) -> Subject:
+    """Return the subject of a row of `featurestore.records.hourly_loss`, given the `name` of its cause."""
+    cause = Cause(name)
+    if cause is Cause.CROWDING:  # Its rows name the workloads that add to the load, but accuse none.
+        return Subject(cause, victim)
+    if cause is Cause.DEPENDENCY:
+        return Subject(cause, victim, source=origin)
+    if CAUSES[cause].scope is Scope.RESOURCE:
+        return identify_node_finding(cause, victim, node, resource, origin)
+    return Subject(cause, victim, aggressor, node, classify_finding(cause, resource))
+
+
+def identify_slow_callee(callee: str) -> Subject:
+    """Return the subject of the problem of a workload or backend that was slow for no known reason."""
+    return Subject(Cause.DEPENDENCY, callee)
+
+
 #: The problem of all harm that comes from the CPU load of many workloads together.
 BUSY_CLUSTER: Final = Subject(Cause.OVERCOMMITTED_NODE, related=SharedResource.CPU)
 
@@ -110,6 +131,7 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
         stays_listed: Whether it is never background, because users have been shown it or have acted on it.
         latency_cost_s_per_day: `request_s` divided by the length of the period in days.
         request_s: Extra latency in the reported period, summed over the victims' requests, if it is known.
+        callers_cost_s_per_day: The delay that the victim's callers inherited from this finding, if any did.
         settings: The requests and limits at its last clear harm, as in `Circumstances`.
         state: What is true of it now.
         since: When that state began. All three times are None for a cause whose loss is not measured.
@@ -123,7 +145,7 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
         receipt: The proof, if it is fixed or the two run apart.
         origin: A more exact name of its cause, such as "CPU steal of 40 %", or "". It names no workload.
         part_of: The ID of the problem that it has joined because of its times, or "".
-        is_consequence: Whether it merely happened during that problem's shortages.
+        is_consequence: Whether it merely began and ended with that problem.
         has_consent: Whether its victim has accepted this slowdown by joining the pool for batch work.
     """
 
@@ -141,6 +163,7 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
     stays_listed: bool = False
     latency_cost_s_per_day: float | None = None
     request_s: float | None = None
+    callers_cost_s_per_day: float | None = None
     settings: dict[str, float] = {}
     state: FindingState = FindingState.ACTIVE
     since: datetime | None = None
@@ -179,6 +202,11 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
     def cause(self) -> Cause:
         """The kind of this record."""
         return Cause(str(self.__struct_config__.tag))
+
+    @property
+    def root_cause(self) -> Cause:
+        """The cause at the place where the harm began. It decides whether the harm is listed and may alert."""
+        return self.cause
 
     @property
     def subject(self) -> Subject:
@@ -292,9 +320,11 @@ class CpuLimit(_Finding, frozen=True, kw_only=True, tag=Cause.CPU_LIMIT.value):
 
     Attributes:
         reference: The measurements with which ``scan --baseline`` compares.
+        periods: Start and end of the times in which the limit clearly slowed it down.
     """
 
     reference: Reference | None = None
+    periods: list[tuple[datetime, datetime]] = []
 
 
 class ServiceSlowdown(_Finding, frozen=True, kw_only=True):
@@ -377,6 +407,55 @@ class SharedCause(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.SHARED_C
     def subject(self) -> Subject:
         """What identifies this finding."""
         return Subject(self.cause, self.victim, related=self.related)
+
+
+class Dependency(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.DEPENDENCY.value):
+    """Delay that a service inherited through its calls from the *origin*, the workload or backend in which it began.
+
+    If a finding of the origin explains the delay, the two are *linked*: they share their problem and their state.
+
+    Attributes:
+        path: The victim, the workloads through which it waited, and the origin. An external backend is a host.
+        origin_id: Identifies the origin and its cause: the ID of the subject of its loss, or of `identify_slow_callee`.
+        address: What the caller reported for the first call that leaves the victim's namespace, or "".
+        is_confirmed: Whether each call between two namespaces was reported by both.
+        linked_id: The ID of the linked finding, or "". The `resource`, `origin` and `incidents` are also its.
+        origin_cause: The cause of that finding, or None.
+        culprit: Its aggressor, or "".
+        origin_state: Without a linked finding, what the origin's windows show of those times.
+    """
+
+    path: list[str]
+    origin_id: str
+    address: str = ""
+    is_confirmed: bool = True
+    linked_id: str = ""
+    origin_cause: Cause | None = None
+    culprit: str = ""
+    origin_state: OriginState = OriginState.UNKNOWN
+
+    @property
+    def root_cause(self) -> Cause:
+        """The cause at the place where the harm began. It decides whether the harm is listed and may alert."""
+        return self.origin_cause or self.cause
+
+    @property
+    def subject(self) -> Subject:
+        """What identifies this finding."""
+        return Subject(self.cause, self.victim, source=self.origin_id)
+
+    @property
+    def problem_subject(self) -> Subject:
+        """The subject that it shares with the other callers of the same origin."""
+        return identify_slow_callee(self.path[-1])
+
+
+def show_path(path: Sequence[str], address: str, is_own: Callable[[str], bool]) -> list[str]:
+    """Return a `Dependency.path` as the victim's team sees it: up to the `address` of the first foreign callee."""
+    for position, name in enumerate(path):
+        if "/" not in name or not is_own(name):
+            return [*path[:position], address or UNKNOWN_BACKEND]
+    return list(path)
 
 
 class SlowRollout(_Finding, frozen=True, kw_only=True, tag=Cause.ROLLOUT.value):
@@ -463,6 +542,7 @@ OtherCause = (
     | SlowRollout
     | SharedCause
     | Unexplained
+    | Dependency
     | Crowding
     | SlowNode
     | OvercommittedNode

@@ -5,7 +5,8 @@ alerts are all derived from it. A null loss is unknown, not zero. Request time a
 be added. A request or a pod is *affected* while the cause is busy on its node.
 
 Each lost second is written once. The incident of a finding *claims* its victims' minutes, the causes that the models
-find share what remains, and `featurestore.loss.services` gives away the rest.
+find share what remains, and `featurestore.loss.services` gives away the rest. Only the rows of ``dependency`` repeat
+delay: that of a callee, as each of its callers felt it.
 """
 
 from datetime import UTC, datetime, timedelta
@@ -97,7 +98,10 @@ HOURLY_LOSS: Final = make_schema(
     source=TEXT,  # windows, activations, incidents, services or gaps
     **dict.fromkeys(SUBJECT, TEXT),  # the cause is a `Cause` or a `Remainder`; crowding can name an aggressor
     resource=TEXT,
-    origin=TEXT,  # for work outside pods, the stable name of its source
+    origin=TEXT,  # for work outside pods, the stable name of its source; for a dependency, its `origin_id`
+    path=TEXT,  # for a dependency, the callees up to the origin, separated by spaces
+    address=TEXT,  # see `featurestore.records.findings.Dependency`
+    is_confirmed=pa.bool_(),  # likewise
     minutes=pa.binary(),  # when in the hour; see `featurestore.numeric.minutes`
     hours=_NUMBER,  # the hours that a sum of old rows spans, or null for one
     last_seen=TIME,  # the end of the last harm in this hour, or null
@@ -128,7 +132,7 @@ HOURLY_LOSS: Final = make_schema(
 
 def to_loss_table(rows: "pd.DataFrame") -> pa.Table:
     """Convert rows to `HOURLY_LOSS`. Missing names become empty, and other missing values null."""
-    names = [*SUBJECT, "resource", "origin"]
+    names = [*SUBJECT, "resource", "origin", "path", "address"]
     rows = rows.reindex(columns=HOURLY_LOSS.names)
     rows[names] = rows[names].astype(object).fillna("")
     return from_frame(rows, HOURLY_LOSS)

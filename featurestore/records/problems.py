@@ -23,7 +23,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
         culprits: The workload that is to blame, if any.
         suspects: The workloads that may be to blame.
         crowd: In a busy cluster, the workloads whose share of the load cost most, the largest first.
-        victims: The workloads that were harmed in the period, the worst first.
+        victims: The workloads that were harmed in the period, the worst first. Callers can have inherited their delay.
         impact: That of its worst victim, or None without a measured slowdown. See `featurestore.records.impact`.
         severity: The highest severity of its unsolved findings or, if all are solved, of those.
         is_background: Whether all its findings are. Only the answers about one workload or finding show it then.
@@ -31,7 +31,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
         needs_action: Whether any of its own findings belongs in the plan.
         is_current: Whether the first screen shows it: it is open, did harm in the period, or was just withdrawn.
         findings: The IDs of its findings, the most urgent first. The consequences come last.
-        consequences: The IDs of those that merely happened during its shortages. Their loss is not the culprit's.
+        consequences: The IDs of those that merely began and ended with it. Their loss is not the culprit's.
         incidents: The IDs of its occurrences.
         action: The position of its first action in the plan, from 0, or None.
     """

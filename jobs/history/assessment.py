@@ -18,8 +18,10 @@ from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame, to_records
 from featurestore.findings import acceptance, baseline_check, retest
+from featurestore.findings.caller_states import follow_origins
 from featurestore.findings.cluster_load import read_cluster_load
 from featurestore.findings.course import Course, read_courses, read_proof
+from featurestore.findings.dependencies import add_callers_cost, group_callers, list_origins
 from featurestore.findings.fixes import Retest
 from featurestore.findings.impact import add_impact
 from featurestore.findings.improvement import measure_improvement
@@ -73,6 +75,7 @@ class AssessmentOptions:
         read_held_peak: Tells the risks how much of a pod's working set is not cache.
         read_allocatable: Reads each node's allocatable memory at the end of a period. Risks need it.
         is_reported: Selects the victims that are reported, if not all are. The plan still protects the others.
+            The workloads that a reported victim waited for are reported too.
         planned_for: The only workload whose problems need a plan, or "".
         baseline: The findings of an earlier scan, each of which gets an outcome.
         previous: The service's last findings, which remember the changes that the windows no longer show.
@@ -119,6 +122,9 @@ def choose_windows(store: Store, cluster: str, now: datetime, length: timedelta)
 def assess(evidence: Evidence, windows: pa.Table, options: AssessmentOptions) -> Findings:
     """Return a cluster's findings with their states and their plan, given its rows of `pipeline.schemas.WINDOWS`."""
     baseline = options.baseline and baseline_check.follow_names(options.baseline, windows)
+    if is_selected := options.is_reported:
+        origins = list_origins(evidence.loss, is_selected)
+        options = dataclasses.replace(options, is_reported=lambda name: name in origins or is_selected(name))
     # Who harmed whom, and how much.
     findings = build_findings(evidence, options.is_reported, baseline.all_causes if baseline else ())
     return complete_findings(findings, evidence, windows, dataclasses.replace(options, baseline=baseline))
@@ -158,7 +164,7 @@ def complete_findings(
     findings = keep_listed(join_findings(findings, evidence.incidents), known, evidence.loss)
     loss = select_loss(evidence.loss, evidence.period or _ALL_TIME)
     if evidence.period:
-        findings = add_impact(findings, loss)
+        findings = add_impact(add_callers_cost(findings), loss)
     findings = add_problems(excuse_background(add_problems(findings)))
     if options.alerting:
         alerts = update_alerts(findings, evidence.incidents, loss, earlier_alerts, options.alerting)
@@ -262,7 +268,11 @@ def _add_states(
         finding = judge_state(measured, course, change, result, "" if is_unprotected else obstacle, published)
         finding = replace(finding, obstacle=obstacle, has_consent=False)
         judged.append(apply_consent(finding) if is_accepted_harm(state, finding) else finding)
-    return findings.with_causes(judged), retests
+    findings = follow_origins(findings.with_causes(judged), history, earlier_by_id)
+    for origin, callers in group_callers(findings).items():
+        if origin in retests:
+            retests |= {each.id: Retest(retests[origin].verdict, retests[origin].reason) for each in callers}
+    return findings, retests
 
 
 def _read_load_curves(evidence: Evidence) -> dict[str, LoadCurve]:

@@ -30,7 +30,7 @@ def is_worthwhile(state: PlanState, findings: Sequence[Finding], option: Option)
     if any(map(is_disruptive, option.list_resolved(findings))):
         return True
     harms = _list_harms(state, findings[0].problem_id) or findings
-    worst_victim = max(harms, key=rank_urgency).victim
+    worst_victim = max(harms, key=lambda each: max(map(rank_urgency, state.list_with_callers(each)))).victim
     of_worst = [each for each in harms if each.victim == worst_victim]
     helps_worst_victim = _measure_share(option, of_worst) >= IMPACT.fix_of_victim
     return _measure_share(option, harms) >= (IMPACT.min_fix if helps_worst_victim else IMPACT.fix_of_problem)
@@ -39,6 +39,7 @@ def is_worthwhile(state: PlanState, findings: Sequence[Finding], option: Option)
 def _list_harms(state: PlanState, problem_id: str) -> list[Finding]:
     """Return the findings of a problem that need an action. A team's share must not reveal the losses of others."""
     members = [each for each in state.findings.all_causes if each.problem_id == problem_id]
+    members = [each for each in members if not state.is_fixed_at_origin(each)]
     return [
         each for each in members if each.needs_action and not (each.is_consequence or state.is_foreign(each.victim))
     ]

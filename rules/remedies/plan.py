@@ -13,11 +13,12 @@ from typing import Final
 from msgspec import structs
 
 from featurestore.findings.cluster_load import ClusterLoad
+from featurestore.findings.dependencies import add_callers_cost
 from featurestore.findings.harm import weigh_harm
 from featurestore.findings.ranking import shorten_names
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import Action, ActionKind, Alternative, CpuUsage
-from featurestore.records.findings import BUSY_CLUSTER, Finding, Findings, NoisyNeighbour
+from featurestore.records.findings import BUSY_CLUSTER, Dependency, Finding, Findings, NoisyNeighbour
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.workload_names import WorkloadName
 from rules.remedies.actions import build_action, identify_action
@@ -92,7 +93,8 @@ def add_plan(
     team_plans = {}
     if for_teams:
         state = replace(state, function_teams=function_teams or {}, cluster_plan=plan)
-        teams = sorted(set(map(state.team_of, list_victims(state.unresolved))) - {""})
+        harmed = list_victims([*state.unresolved, *_list_inherited(findings)])
+        teams = sorted(set(map(state.team_of, harmed)) - {""})
         for team in teams:
             rollouts = max(MAX_ROLLOUTS // len(teams), _MIN_TEAM_ROLLOUTS)
             of_team = replace(_restrict_to_team(state, team), previous_plan=previous.team_plans.get(team, ()))
@@ -156,28 +158,55 @@ def build_state(
     state = PlanState(findings, cluster, usage, shorten_names(findings), memory_peaks=memory_peaks or {})
     unresolved = []
     for finding in findings.all_causes:
-        if not finding.needs_action or finding.is_consequence:
+        if not finding.needs_action or finding.is_consequence or state.is_fixed_at_origin(finding):
             continue
         with ErrorBoundary():
             if isinstance(finding, NoisyNeighbour):
                 finding = with_true_requests(state, finding)
         unresolved.append(finding)
-    return replace(state, unresolved=_sort_by_harm(unresolved))
+    return replace(state, unresolved=_sort_by_harm(state, unresolved))
 
 
-def _sort_by_harm(causes: Sequence[Finding]) -> list[Finding]:
-    """Put the findings in the order of the report. Those that lost nothing in its period follow their estimates."""
+def _sort_by_harm(state: PlanState, causes: Sequence[Finding]) -> list[Finding]:
+    """Put the findings in the order of the report. Those that lost nothing in its period follow their estimates.
 
-    def rank(finding: Finding) -> tuple[object, ...]:
-        harm = weigh_harm(finding) if finding.harm.has_loss else ()
-        return is_disruptive(finding), finding.severity.level, harm, importance(finding)
+    A victim is as urgent as the worst of its callers, and gets that one's severity.
+    """
 
-    return sorted(causes, key=rank, reverse=True)
+    def rank(finding: Finding) -> tuple[bool, int, tuple[float, ...], float]:
+        harms = [weigh_harm(each) for each in state.list_with_callers(finding) if each.harm.has_loss]
+        return is_disruptive(finding), finding.severity.level, max(harms, default=()), importance(finding)
+
+    rated = []
+    for finding in causes:
+        severity = max((each.severity for each in state.list_with_callers(finding)), key=lambda each: each.level)
+        rated.append(structs.replace(finding, severity=severity))
+    return sorted(rated, key=rank, reverse=True)
+
+
+def _list_inherited(findings: Findings) -> list[Finding]:
+    """Return the linked dependencies that need an action."""
+    linked = [each for each in findings.other_causes if isinstance(each, Dependency) and each.linked_id]
+    return [each for each in linked if each.needs_action and not each.is_consequence]
 
 
 def _restrict_to_team(state: PlanState, team: str) -> PlanState:
+    """A team's plan must not depend on foreign callers, and treats a foreign callee like an external backend."""
     state = replace(state, team=team)
-    return replace(state, unresolved=[each for each in state.unresolved if not state.is_foreign(each.victim)])
+    if not any(isinstance(each, Dependency) for each in state.findings.other_causes):
+        return replace(state, unresolved=[each for each in state.unresolved if not state.is_foreign(each.victim)])
+    findings = add_callers_cost(state.findings, lambda caller: not state.is_foreign(caller))
+    by_id = {finding.id: finding for finding in findings.all_causes}
+    state = replace(state, findings=findings)
+    inherited = [each for each in _list_inherited(findings) if not state.is_fixed_at_origin(each)]
+    unresolved = []
+    for finding in (*state.unresolved, *inherited):
+        if not state.is_foreign(finding.victim):
+            own = by_id[finding.id]
+            unresolved.append(
+                structs.replace(finding, severity=own.severity, callers_cost_s_per_day=own.callers_cost_s_per_day)
+            )
+    return replace(state, unresolved=_sort_by_harm(state, unresolved))
 
 
 def _make_plan(initial: PlanState) -> list[Action]:
@@ -372,4 +401,6 @@ def _identify_group(finding: Finding) -> str:
     # A culprit's own kills have another remedy than those of its neighbours.
     if finding.cause is Cause.OWN_MEMORY:
         return finding.id
+    if isinstance(finding, Dependency) and finding.linked_id:  # Only the plan of a team has these.
+        return finding.address
     return finding.problem_id

@@ -15,7 +15,8 @@ from featurestore.records.finding_parts import (
     CpuUsage,
     Severity,
 )
-from featurestore.records.findings import Finding, Findings, NoisyNeighbour, Subject
+from featurestore.findings.dependencies import group_callers
+from featurestore.records.findings import Dependency, Finding, Findings, NoisyNeighbour, Subject
 from featurestore.records.incidents import ResourceKind
 from pipeline.formats import format_cores
 from pipeline.objects.workloads import is_batch
@@ -96,6 +97,16 @@ class PlanState:
     def is_foreign(self, workload: str) -> bool:
         """Return whether this is the plan of a team to which the workload does not belong."""
         return self.team not in ("", self.team_of(workload))
+
+    def is_fixed_at_origin(self, finding: Finding) -> bool:
+        """Return whether a finding is inherited delay, for which the action against its origin is enough."""
+        return isinstance(finding, Dependency) and bool(finding.linked_id) and not any(map(self.is_foreign, finding.path))
+
+    def list_with_callers(self, finding: Finding) -> list[Finding]:
+        """Return a finding, and the delay that was inherited from it."""
+        if not finding.callers_cost_s_per_day:
+            return [finding]
+        return [finding, *filter(self.is_fixed_at_origin, group_callers(self.findings).get(finding.id, ()))]
 
     def describe(self, workload: str) -> str:
         """Return the words for a workload that may be foreign. A team reads its plan as it is written."""
@@ -278,11 +289,12 @@ def importance(finding: Finding) -> float:
 def weigh_delay(finding: Finding) -> float:
     """Return the request time that a finding costs or else its waiting, unless only batch work waits.
 
-    Findings without either come last, in the order of their slowdowns.
+    The delay of the victim's callers is added. Findings without any of these come last, in the order of their slowdowns.
     """
     seconds = lost_seconds(finding)
     if isinstance(finding, NoisyNeighbour) and not seconds and not is_batch(finding.victim):
         seconds = finding.wait_s_per_day or 0.0
+    seconds += finding.callers_cost_s_per_day or 0.0
     slowdown = max(finding.slowdown or 0.0, 0.01)
     return max(seconds, 1e-6 * slowdown)
 

@@ -42,14 +42,14 @@ class AlertSeries:
 
 def _label_alerts(snapshot: Snapshot, cluster: str) -> Iterator[tuple[tuple[str, ...], Alert]]:
     findings = read_plan(snapshot, cluster) or Findings()
-    subjects = {finding.id: finding.subject for finding in findings.all_causes}
+    by_id = {finding.id: finding for finding in findings.all_causes}
     of_functions = map_function_namespaces(snapshot, cluster)
     teams = map_function_teams(snapshot, cluster)
     for alert in findings.alerts:
-        if alert.finding not in subjects:  # It has ended, and its finding has expired.
+        if alert.finding not in by_id:  # It has ended, and its finding has expired.
             continue
         aggressor_namespace = of_functions.get(alert.aggressor) or WorkloadName.parse(alert.aggressor).namespace
-        link = identify_for_victim(snapshot, subjects[alert.finding], teams)
+        link = identify_for_victim(snapshot, by_id[alert.finding], teams)
         problem = identify_for_receiver(snapshot, alert, teams)
         copied = (str(getattr(alert, label)) for label in _COPIED_LABELS)
         yield (cluster, alert.namespace, aggressor_namespace, link, problem, *copied), alert

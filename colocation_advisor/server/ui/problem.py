@@ -91,7 +91,7 @@ def _find_finding(context: Context, ids: set[str]) -> Finding | None:
 
 
 def _list_acceptable(finding: Finding) -> list[Subject]:
-    return [identify_acceptance(finding)] if CAUSES[finding.cause].alerts else []
+    return [identify_acceptance(finding)] if CAUSES[finding.root_cause].alerts else []
 
 
 def _render_problem(context: Context, finding: Finding, incident: Incident | None, action: Action | None) -> Content:
@@ -191,7 +191,7 @@ def _render_tables(context: Context, problem: Problem) -> Content:
         yield note(wording.HARM_HELP)
     if consequences := [each for each in members if each.id in problem.consequences]:
         yield from render_details(context, list_findings(context, "Possible consequences", consequences))
-        yield note("This harm happened only during the problem's shortages, but it may have another cause.")
+        yield note("This harm began and ended with the problem, but it may have another cause.")
     ids = set(problem.incidents)
     occurrences = [each for each in context.incidents if each.id in ids]
     yield from render_details(context, list_occurrences(context, occurrences))

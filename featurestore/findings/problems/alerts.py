@@ -20,7 +20,7 @@ from featurestore.findings.impact import Delay, Group, identify_group, measure_d
 from featurestore.findings.problems.grouping import list_suspects
 from featurestore.records.causes import CAUSES, Cause
 from featurestore.records.finding_parts import Severity
-from featurestore.records.findings import Finding, Findings
+from featurestore.records.findings import Dependency, Finding, Findings
 from featurestore.records.impact import IMPACT
 from featurestore.records.incidents import HarmKind, Incident, rank_harm
 from featurestore.records.problems import Alert, AlertName, Problem
@@ -85,7 +85,7 @@ class _Trigger(NamedTuple):
     @property
     def severity(self) -> Severity:
         # Nobody could act at once on harm without a known cause.
-        if self.finding.severity is Severity.CRITICAL and self.finding.cause is Cause.UNKNOWN:
+        if self.finding.severity is Severity.CRITICAL and self.finding.root_cause is Cause.UNKNOWN:
             return Severity.WARNING
         return self.finding.severity
 
@@ -124,7 +124,7 @@ def update_alerts(
 
 
 def _can_alert(finding: Finding) -> bool:
-    return CAUSES[finding.cause].alerts and not finding.state.is_proven and not finding.has_consent
+    return CAUSES[finding.root_cause].alerts and not finding.state.is_proven and not finding.has_consent
 
 
 @dataclass(frozen=True)
@@ -256,6 +256,8 @@ def _rank_trigger(trigger: _Trigger) -> tuple[float, ...]:
 def _describe_harm(trigger: _Trigger, threshold: float) -> str:
     incident = trigger.incident
     victim = trigger.finding.victim
+    if incident and isinstance(trigger.finding, Dependency) and trigger.harm in _DELAYS:
+        return f"{victim} was slowed down while it waited for a workload that it calls"
     if incident is None:
         if trigger.impact < threshold / 2:
             return f"a replica of {victim} took several times as long as usual"
@@ -271,6 +273,9 @@ def _describe_cause(problem: Problem, finding: Finding) -> tuple[str, str]:
     """Return `Alert.cause` and `Alert.named_cause`."""
     if finding.is_consequence:
         return ("The cause is unknown. It may be a consequence of a shortage at the same time.",) * 2
+    if isinstance(finding, Dependency):
+        cause = finding.culprit or CAUSES[finding.root_cause].name
+        return "The cause is behind a workload that it calls.", f"The cause is {cause}, at {finding.path[-1]}."
     if problem.culprits == [finding.victim]:
         return ("Its own replicas compete with each other.",) * 2
     if problem.culprits:

@@ -8,11 +8,9 @@ for the reported period, and changes no membership.
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Final
 
-import numpy as np
-import numpy.typing as npt
 from msgspec.structs import replace
 
 from featurestore.array_types import Floats
@@ -21,15 +19,20 @@ from featurestore.findings.impact import is_only_estimated
 from featurestore.findings.problems.titles import write_title
 from featurestore.findings.ranking import shorten_names
 from featurestore.findings.states import SHOWN_FOR
+from featurestore.numeric.coincidence import MARGIN_S, coincides, happens_only_during, measure_agreement, to_periods
 from featurestore.records.causes import CAUSES, Cause, Scope
 from featurestore.records.finding_parts import ActionKind
 from featurestore.records.findings import (
     BUSY_CLUSTER,
+    CpuLimit,
+    Dependency,
     Finding,
     Findings,
     NodeFinding,
     NoisyNeighbour,
+    OtherCause,
     ServiceSlowdown,
+    SlowRollout,
     UnknownCause,
 )
 from featurestore.records.incidents import LASTING, HarmKind, Incident, SharedResource
@@ -38,44 +41,104 @@ from pipeline.formats import Names
 
 _Periods = Sequence[tuple[datetime, datetime]]
 
-#: Windows are up to this long, so harm can appear to begin this much before its shortage, or to end after it.
-_MARGIN: Final = timedelta(minutes=5)
-#: The margin covers at most this share of the pause between two shortages.
-_MARGIN_OF_PAUSE: Final = 1 / 8
-#: Harm happens only during some shortages if they cover this share of its time. The rest allows for noise.
-_ONLY: Final = 0.9
-#: That is no coincidence if it would hold for at most this share of the following shifts of the harm, in seconds.
-_MAX_CHANCE: Final = 0.15
-_SHIFTS_S: Final = np.arange(-3 * 3600, 3 * 3600, 7 * 60)
 #: Two services slow down together if each is slow for this share of the other's slow time.
 _TOGETHER: Final = 0.5
 
 
 def join_findings(findings: Findings, incidents: Iterable[Incident]) -> Findings:
-    """Set ``part_of`` and ``is_consequence`` of the findings whose times link them to others."""
-    by_id = {incident.id: incident for incident in incidents}
-    shortages = defaultdict[str, dict[str, Incident]](dict)
-    for finding in sorted(findings.all_causes, key=rank_urgency, reverse=True):
-        if finding.cause is not Cause.UNKNOWN and CAUSES[finding.cause].alerts and not finding.is_background:
-            shortages[finding.problem_subject.id].update(
-                {name: by_id[name] for name in finding.incidents if name in by_id}
-            )
-
-    periods = {}
+    """Set ``part_of`` and ``is_consequence`` of the findings whose calls or times link them to others."""
+    causes = _Causes(findings, incidents)
+    periods = {finding.id: _list_periods(finding, findings.since) for finding in findings.other_causes}
     joined = []
     for finding in findings.other_causes:
-        periods[finding.id] = _list_periods(finding, findings.since)
-        owners = (
-            name
-            for name, own in shortages.items()
-            if _is_consequence(finding, periods[finding.id], list(own.values()))
-        )
-        owner = next(owners, "") or _find_continuation(finding, findings)
+        owner = causes.explain(finding, periods[finding.id]) or _find_continuation(finding, findings)
         joined.append(replace(finding, part_of=owner, is_consequence=bool(owner)))
     slowdowns = [each for each in joined if CAUSES[each.cause].scope is Scope.TIME and not each.is_consequence]
     problem_ids = _group_by_time(slowdowns, periods)
     joined = [replace(finding, part_of=problem_ids.get(finding.id, finding.part_of)) for finding in joined]
-    return replace(findings, other_causes=joined)
+    by_id = {finding.id: finding for finding in (*findings.findings, *joined)}
+    return replace(findings, other_causes=[_join_origin(each, by_id, joined) for each in joined])
+
+
+def _join_origin(finding: OtherCause, by_id: Mapping[str, Finding], others: Sequence[Finding]) -> OtherCause:
+    if isinstance(finding, Dependency) and (origin := by_id.get(finding.linked_id) or _find_slowdown(finding, others)):
+        return replace(finding, part_of=origin.problem_id, is_consequence=origin.is_consequence)
+    return finding
+
+
+def _find_slowdown(finding: Dependency, others: Iterable[Finding]) -> Finding | None:
+    """Return the listed finding that says that the origin was slow at the same times, but not why."""
+    minutes = _list_minutes(finding.periods)
+    for other in others:
+        is_slowdown = other.cause in (Cause.UNEXPLAINED, Cause.SHARED_BACKEND) and not other.is_background
+        if is_slowdown and other.victim == finding.path[-1]:
+            if len(minutes & _list_minutes(_list_periods(other, None))) > _TOGETHER * len(minutes):
+                return other
+    return None
+
+
+class _Causes:
+    """The times at which the causes of the listed problems were active, by the IDs of those problems."""
+
+    def __init__(self, findings: Findings, incidents: Iterable[Incident]) -> None:
+        by_id = {incident.id: incident for incident in incidents}
+        self._shortages = defaultdict[str, dict[str, Incident]](dict)
+        self._slowdowns = defaultdict[str, list[tuple[datetime, datetime]]](list)
+        for finding in sorted(findings.all_causes, key=rank_urgency, reverse=True):
+            problem = finding.problem_subject.id
+            if finding.is_background or finding.is_withdrawn:
+                continue
+            if finding.cause is not Cause.UNKNOWN and CAUSES[finding.cause].alerts:
+                self._shortages[problem].update({name: by_id[name] for name in finding.incidents if name in by_id})
+            elif isinstance(finding, CpuLimit | SlowRollout):
+                self._slowdowns[problem] += finding.periods
+            elif isinstance(finding, Dependency) and not finding.linked_id:
+                if _find_slowdown(finding, findings.other_causes) is None:
+                    self._slowdowns[problem] += finding.periods
+
+    def explain(self, finding: Finding, periods: _Periods) -> str:
+        """Return the problem of which a finding may be a consequence, or ""."""
+        if not periods or finding.is_withdrawn:
+            return ""
+        slow = to_periods(periods)
+        if finding.cause is not Cause.OWN_LOAD and not finding.resource:
+            # A long shortage can do its harm in a small part of its time.
+            return self.find_coinciding(slow, LASTING.total_seconds(), only_shortages=finding.cause is Cause.UNKNOWN)
+        for problem, shortages in self._shortages.items():
+            if happens_only_during(slow, _to_periods(each for each in shortages.values() if _can_explain(each, finding))):
+                return problem
+        return ""
+
+    def find_coinciding(self, slow: Floats, longest_s: float = 0.0, *, only_shortages: bool = False) -> str:
+        """Return the problem that fits some slow periods best, or "". The arguments are those of `coincides`."""
+        active = {
+            problem: _to_periods(filter(_has_starved, shortages.values()))
+            for problem, shortages in self._shortages.items()
+        }
+        if not only_shortages:
+            active |= {problem: to_periods(periods) for problem, periods in self._slowdowns.items()}
+        fitting = [problem for problem, periods in active.items() if coincides(slow, periods, longest_s)]
+        return max(fitting, key=lambda problem: measure_agreement(slow, active[problem]), default="")
+
+
+def find_coinciding_problem(findings: Findings, periods: _Periods) -> Problem | None:
+    """Return the listed problem that began and ended with some times in which a service was slow, if any."""
+    if not periods:
+        return None
+    # The cause may have gone on after the last of those times was measured.
+    name = _Causes(findings, findings.incidents).find_coinciding(to_periods(periods), 2 * MARGIN_S)
+    return next((problem for problem in findings.problems if problem.id == name), None)
+
+
+def _can_explain(shortage: Incident, finding: Finding) -> bool:
+    if finding.cause is Cause.OWN_LOAD:
+        # A culprit's load is what filled the node, so its own slowdown is the same problem.
+        return any(culprit.workload == finding.victim for culprit in shortage.culprits)
+    return (shortage.node, shortage.resource) == (finding.subject.node, finding.resource)
+
+
+def _to_periods(shortages: Iterable[Incident]) -> Floats:
+    return to_periods([(each.start, each.last_seen) for each in shortages])
 
 
 def _find_continuation(finding: Finding, findings: Findings) -> str:
@@ -90,70 +153,20 @@ def _find_continuation(finding: Finding, findings: Findings) -> str:
         if other.cause is Cause.OWN_LOAD and other.victim == finding.victim and not other.is_background:
             starts = [start for start, _ in _list_periods(other, findings.since)]
             is_larger = (other.request_s or 0.0) > (finding.request_s or 0.0)
-            if is_larger and all(any(abs(start - end) <= _MARGIN for start in starts) for _, end in spells):
+            if is_larger and all(any(abs(start - end).total_seconds() <= MARGIN_S for start in starts) for _, end in spells):
                 return other.problem_subject.id
     return ""
 
 
 def _list_periods(finding: Finding, since: datetime | None) -> _Periods:
     """Return the times of harm that has no cause on its own node: those in the reported period, if there are any."""
-    if not isinstance(finding, ServiceSlowdown | UnknownCause) or finding.cause is Cause.CROWDING:
+    if not isinstance(finding, ServiceSlowdown | UnknownCause) or finding.cause in (Cause.CROWDING, Cause.DEPENDENCY):
         return []
     return [(start, end) for start, end in finding.periods if since is None or end >= since] or finding.periods
 
 
-def _is_consequence(finding: Finding, periods: _Periods, shortages: Sequence[Incident]) -> bool:
-    """Return whether harm happened only during some shortages that can explain it, and not by chance."""
-    if not periods or finding.is_withdrawn:
-        return False
-    if finding.cause is Cause.OWN_LOAD:
-        # A culprit's load is what filled the node, so its own slowdown is the same problem.
-        relevant = [
-            each for each in shortages if any(culprit.workload == finding.victim for culprit in each.culprits)
-        ]
-        return bool(_measure_coverage(periods, _add_margins(relevant))[0] >= _ONLY)
-    if finding.resource:
-        relevant = [
-            each for each in shortages if (each.node, each.resource) == (finding.subject.node, finding.resource)
-        ]
-        return bool(_measure_coverage(periods, _add_margins(relevant))[0] >= _ONLY)
-    # Everything happens during a shortage that lasts all day, so its length must fit that of the harm.
-    longest = max(LASTING, 2 * max(end - start for start, end in periods))
-    covered = _add_margins(
-        [each for each in shortages if _has_starved(each) and each.last_seen - each.start <= longest]
-    )
-    if _measure_coverage(periods, covered)[0] < _ONLY:
-        return False
-    return bool(np.mean(_measure_coverage(periods, covered, _SHIFTS_S) >= _ONLY) <= _MAX_CHANCE)
-
-
 def _has_starved(incident: Incident) -> bool:
     return any(victim.harm != [HarmKind.LATENCY] for victim in incident.victims)
-
-
-def _add_margins(shortages: Sequence[Incident]) -> Floats:
-    """Return the starts and the ends of the times that some shortages cover, in epoch seconds, shape (2, n)."""
-    if not shortages:
-        return np.zeros((2, 0))
-    starts, ends = _to_seconds(sorted((each.start, each.last_seen) for each in shortages))
-    ends = np.maximum.accumulate(ends)
-    starts[1:] = np.maximum(starts[1:], ends[:-1])  # Overlaps count once.
-    pauses = np.concatenate([[np.inf], starts[1:] - ends[:-1], [np.inf]])
-    margins = np.minimum(_MARGIN_OF_PAUSE * pauses, _MARGIN.total_seconds())
-    return np.array([starts - margins[:-1], ends + margins[1:]])
-
-
-def _measure_coverage(periods: _Periods, covered: Floats, shifts_s: npt.ArrayLike = (0,)) -> Floats:
-    """Return the share of some periods that is `covered`, after each shift. An instant counts as one second."""
-    starts, ends = _to_seconds(periods)
-    ends = np.maximum(ends, starts + 1)
-    shifts = np.reshape(shifts_s, (-1, 1, 1))
-    shared = np.minimum(ends[:, None] + shifts, covered[1]) - np.maximum(starts[:, None] + shifts, covered[0])
-    return np.asarray(shared.clip(min=0).sum(axis=(1, 2)) / (ends - starts).sum())
-
-
-def _to_seconds(periods: _Periods) -> Floats:
-    return np.array([(start.timestamp(), end.timestamp()) for start, end in periods]).T
 
 
 def _group_by_time(slowdowns: Sequence[Finding], periods: Mapping[str, _Periods]) -> dict[str, str]:
@@ -218,6 +231,9 @@ def link_actions(findings: Findings) -> Findings:
     for position, action in enumerate(findings.plan):
         for name in action.finding_ids:
             positions[name].append(position)
+    for finding in findings.other_causes:
+        if isinstance(finding, Dependency):
+            positions[finding.id] += positions.get(finding.linked_id, ())
 
     def rank(position: int) -> tuple[bool, bool]:
         action = findings.plan[position]
@@ -265,14 +281,14 @@ def _sum_up(
     ]
     harmed = [each for each in own if each.harm.has_loss or is_only_estimated(each)] or own
     crowd = _list_crowd(harmed)
-    culprits = [] if worst.problem_subject == BUSY_CLUSTER else _unique(each.subject.aggressor for each in own)
+    culprits = [] if _is_from_load(worst) else _unique(map(_find_culprit, own))
     suspects = _unique(name for each in harmed for name in list_suspects(each))
     was_just_withdrawn = worst.is_withdrawn and not (until and worst.since and until - worst.since > SHOWN_FOR)
     problem = Problem(
         id=worst.problem_id,
         title="",
         cause=Cause.NEIGHBOUR if culprits else _find_cause(harmed),
-        resource=SharedResource.CPU.value if worst.problem_subject == BUSY_CLUSTER else worst.resource,
+        resource=SharedResource.CPU.value if _is_from_load(worst) else worst.resource,
         kind=worst.kind,
         nodes=sorted({node for each in harmed for node in _list_nodes(each, incidents)}),
         culprits=[] if worst.is_withdrawn else culprits,
@@ -294,10 +310,23 @@ def _sum_up(
 
 def _find_cause(findings: Sequence[Finding]) -> Cause:
     """Return the cause of a problem without a culprit. Any known one says more than an unexplained slowdown."""
-    if findings[0].problem_subject == BUSY_CLUSTER:
+    if _is_from_load(findings[0]):
         return BUSY_CLUSTER.cause
-    known = (each.cause for each in findings if each.cause is not Cause.UNEXPLAINED and not each.is_background)
-    return next(known, findings[0].cause)
+    listed = [each for each in findings if not each.is_background]
+    origins = {each.path[-1] for each in findings if isinstance(each, Dependency) and not each.linked_id}
+    slow_services = {each.victim for each in listed if not isinstance(each, Dependency)}
+    if origins and slow_services <= origins:
+        return Cause.DEPENDENCY
+    causes = (each.root_cause for each in listed if each.root_cause not in (Cause.UNEXPLAINED, Cause.DEPENDENCY))
+    return next(causes, Cause.UNEXPLAINED if origins else findings[0].root_cause)
+
+
+def _is_from_load(finding: Finding) -> bool:
+    return finding.problem_subject == BUSY_CLUSTER or finding.root_cause is Cause.CROWDING
+
+
+def _find_culprit(finding: Finding) -> str:
+    return finding.culprit if isinstance(finding, Dependency) else finding.subject.aggressor
 
 
 def _list_crowd(findings: Sequence[Finding]) -> list[str]:

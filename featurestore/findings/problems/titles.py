@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from featurestore.findings.harm import find_main_origin
 from featurestore.findings.ranking import RESOURCE_NAMES
 from featurestore.records.causes import CAUSES, Cause
-from featurestore.records.finding_parts import ContentionKind, Harm
-from featurestore.records.findings import BUSY_CLUSTER, Finding, NodeFinding, NoisyNeighbour, OwnCause, SlowRollout
+from featurestore.records.finding_parts import ContentionKind, Harm, OriginState
+from featurestore.records.findings import BUSY_CLUSTER, Dependency, Finding, NodeFinding, NoisyNeighbour, OwnCause, SlowRollout
 from featurestore.records.hourly_loss import EVENTS
 from featurestore.records.impact import IMPACT
 from featurestore.records.incidents import SharedResource
@@ -34,6 +34,12 @@ from pipeline.workload_names import FOREIGN_WORKLOAD
 
 #: Seconds of waiting per second of CPU time.
 WAIT_UNIT: Final = "s per CPU second"
+_ORIGIN_STATES: Final = {
+    OriginState.NOT_SHORT: "which was slow although its node was not short",
+    OriginState.SHORT: "which was slow while its node was short",
+    OriginState.THROTTLED: "which was slow while its CPU limit throttled it",
+    OriginState.UNKNOWN: "which answered slowly",
+}
 
 
 def write_title(problem: Problem, findings: Sequence[Finding], names: Names) -> str:
@@ -42,21 +48,66 @@ def write_title(problem: Problem, findings: Sequence[Finding], names: Names) -> 
     if worst.is_withdrawn:
         victims = join_workloads(problem.victims, names, 1)
         return f"The data no longer shows that {name_cause(worst, names)} harmed {victims}."
+    n_others = len(problem.victims) - 1
+    more = f"; {count_noun(n_others, 'more victim')}" if n_others else ""
+    if isinstance(worst, Dependency) and worst.origin_cause is Cause.CROWDING:
+        return _describe_busy_cluster(problem, worst, names)
+    if isinstance(worst, Dependency):
+        return f"{names[worst.victim]} waited for {describe_origin(worst, names)}: {describe_effect(worst)}{more}."
+    findings = [finding for finding in findings if not isinstance(finding, Dependency)]
     worst = replace(worst, origin=find_main_origin(findings))
     is_on_single_nodes = all(isinstance(finding, NodeFinding) for finding in findings)
     if worst.problem_subject == BUSY_CLUSTER and not (is_on_single_nodes or worst.harm.is_disruptive):
         return _describe_busy_cluster(problem, worst, names)
     if isinstance(worst, NoisyNeighbour):
-        n_others = len(problem.victims) - 1
-        more = f"; {count_noun(n_others, 'more victim')}" if n_others else ""
         return f"{_describe_pair(worst, problem.nodes, names)}{more}."
     counts = {name: sum(getattr(finding.harm, name) or 0.0 for finding in findings) for name in EVENTS}
     whole = replace(worst, harm=replace(worst.harm, **counts))
-    origin = _name_origin(worst) if worst.cause is problem.cause else CAUSES[problem.cause].name
-    sentence = _fill_sentence(whole, problem.cause, problem.victims, problem.nodes, origin, names)
+    # The origin of a dependency was slow for an unknown reason.
+    cause = Cause.UNEXPLAINED if problem.cause is Cause.DEPENDENCY else problem.cause
+    origin = _name_origin(worst) if worst.cause is cause else CAUSES[cause].name
+    victims = list(dict.fromkeys(finding.victim for finding in findings))
+    sentence = _fill_sentence(whole, cause, victims, problem.nodes, origin, names)
     if problem.suspects:
         sentence += f" (suspect: {join_workloads(problem.suspects, names, 2)})"
-    return f"{sentence}: {describe_effect(whole)}."
+    n_callers = len(problem.victims) - len(victims)
+    callers = f"; {count_noun(n_callers, 'caller')} waited" if n_callers else ""
+    return f"{sentence}: {describe_effect(whole)}{callers}."
+
+
+def describe_origin(finding: Dependency, names: Names) -> str:
+    """Say where inherited delay began, and why: "shop/db, which lab/solver starved of CPU"."""
+    origin = finding.path[-1]
+    if finding.origin_cause is None:
+        clause = _ORIGIN_STATES[finding.origin_state]
+    elif finding.origin_cause is Cause.ROLLOUT:
+        clause = "which has been slower since a rollout"
+    elif finding.culprit == origin:
+        clause = "whose replicas slowed each other down"
+    elif finding.culprit and finding.incidents and finding.resource:
+        clause = f"which {names[finding.culprit]} starved of {_name_resource(finding)}"
+    elif finding.culprit:
+        clause = f"which {names[finding.culprit]} slowed down"
+    else:
+        clause = f"which was slowed down by {CAUSES[finding.origin_cause].name}"
+    return f"{names[origin]}, {clause}"
+
+
+def describe_path(finding: Dependency, names: Names) -> str:
+    """Apply `describe_origin` after the calls that lead there: "shop/front → shop/checkout → shop/db, which …"."""
+    return " → ".join([*(names[name] for name in finding.path[:-1]), describe_origin(finding, names)])
+
+
+def describe_callers(problem: Problem, findings: Sequence[Finding], names: Names) -> str:
+    """Give the longest path on which a problem's delay reached a caller, given all its findings, or return ""."""
+    inherited = [each for each in findings if isinstance(each, Dependency) and each.id not in problem.consequences]
+    felt = [each for each in inherited if each.harm.has_loss and not each.is_background]
+    if not felt:
+        return ""
+    main = max(felt, key=lambda each: each.request_s or 0.0)
+    longest = max((each for each in felt if each.path[-1] == main.path[-1]), key=lambda each: len(each.path))
+    is_in_title = longest is findings[0] and len(longest.path) == 2
+    return "" if is_in_title else f"Calls: {describe_path(longest, names)}."
 
 
 def _describe_busy_cluster(problem: Problem, worst: Finding, names: Names) -> str:
@@ -153,6 +204,8 @@ def name_cause(finding: Finding, names: Names) -> str:
     subject = finding.subject
     if subject.aggressor:
         return names[subject.aggressor]
+    if isinstance(finding, Dependency):
+        return f"calls to {' → '.join(names[name] for name in finding.path[1:])}"
     cause = CAUSES[finding.cause].name
     if subject.related:
         return f"{cause} (with {names[subject.related]})"

@@ -4,8 +4,9 @@ from collections.abc import Sequence
 from typing import Final
 
 from featurestore.records.causes import Cause
-from featurestore.records.finding_parts import ActionKind
+from featurestore.records.finding_parts import ActionKind, OriginState
 from featurestore.records.findings import (
+    Dependency,
     Finding,
     MemoryLimit,
     NodeFinding,
@@ -15,6 +16,7 @@ from featurestore.records.findings import (
     SlowReplica,
     UnknownCause,
     WorkOutsidePods,
+    show_path,
 )
 from featurestore.records.incidents import ResourceKind, SharedResource
 from featurestore.records.shortage_wording import SHORTAGE_WORDING
@@ -78,6 +80,12 @@ _ADVICE: Final = {
         "Latency rises while another workload is busy on any node, so moving pods will not help.",
     ),
 }
+_CALLEE_ADVICE: Final = {
+    OriginState.NOT_SHORT: "Look inside {} for locks, slow queries, slow backends or a change at those times.",
+    OriginState.SHORT: "Find what fills the node of {}, and compare its requests with its usage.",
+    OriginState.THROTTLED: "Review the CPU limit of {}.",
+    OriginState.UNKNOWN: "Ask the owner of {} why it answered slowly at those times.",
+}
 
 
 def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
@@ -86,6 +94,8 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
     subjects = [finding.subject for finding in findings]
     if isinstance(worst, WorkOutsidePods | UnknownCause):
         return _advise_examination(state, worst, [each for each in findings if isinstance(each, NodeFinding)])
+    if isinstance(worst, Dependency):
+        return _advise_on_callee(state, worst, findings)
     if isinstance(worst, OwnLoad) and worst.origin:
         return _advise_balancing(state, worst)
     if isinstance(worst, OwnMemory):
@@ -170,6 +180,15 @@ def _advise_examination(
         title = f"Compare the logs of {join_names(victims)} from just before they exited."
     shares = {finding.subject: 1.0 for finding in findings}
     return Option(ActionKind.EXAMINE_NODE, title, Draft(state), shares, is_predicted=False, reason=reason)
+
+
+def _advise_on_callee(state: PlanState, worst: Dependency, findings: Sequence[Finding]) -> Option:
+    """Point to the origin of inherited delay. A team learns nothing about one that is not its own."""
+    *callers, origin = show_path(worst.path, worst.address, lambda name: not state.is_foreign(name))
+    title = _CALLEE_ADVICE[worst.origin_state if origin == worst.path[-1] else OriginState.UNKNOWN].format(origin)
+    reason = f"The calls of {callers[-1]} to it took longer. More replicas of the callers would only wait as well."
+    shares = {finding.subject: 1.0 for finding in findings}
+    return Option(ActionKind.CHECK_BACKEND, title, Draft(state), shares, is_predicted=False, reason=reason)
 
 
 def _advise_balancing(state: PlanState, finding: OwnLoad) -> Option:
