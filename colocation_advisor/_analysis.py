@@ -26,7 +26,7 @@ from pipeline.collectors.kubernetes_helpers import rows_to_table
 from pipeline.errors import BadInput
 from pipeline.importers.frames import convert_windows
 from pipeline.records import Batch, Period
-from pipeline.schemas import WORKLOAD_CALLS
+from pipeline.schemas import CALLS
 from rules.view.policy_settings import Policy
 
 
@@ -137,8 +137,9 @@ def analyze(
         path = Path(kubeconfig).expanduser() if kubeconfig else None
         api = KubernetesSettings.model_construct(kubeconfig=path, context=context)
     seen = rows["time"][0].as_py()
-    call_rows = rows_to_table(WORKLOAD_CALLS, [(caller, callee, seen) for caller, callee in set(calls)])
-    batches = [Batch("windows", rows=rows), Batch("workload_calls", rows=call_rows)]
+    seconds = rows["seconds"][0].as_py()
+    call_rows = rows_to_table(CALLS, [(seen, seconds, *call, "", None, None, True) for call in set(calls)])
+    batches = [Batch("windows", rows=rows), Batch("calls", rows=call_rows)]
     with train_model(batches, rows["time"]) as (store, snapshot):
         findings = assess_store(store, snapshot, CLUSTER, api, Policy(), length=RETENTION)
         period = Period(findings.since or seen, findings.until or seen)

@@ -12,7 +12,7 @@ from typing import Final
 import pyarrow as pa
 
 from featurestore.arrow_conversion import TEXT, TIME
-from pipeline.schemas import WINDOWS, WORKLOAD_CALLS, WORKLOADS, make_schema
+from pipeline.schemas import CALLS, WINDOWS, WORKLOADS, make_schema
 
 _STRING = pa.string()
 _NUMBER = pa.float64()
@@ -245,7 +245,7 @@ EXPORT_TABLES: Mapping[str, pa.Schema] = {
     "workflows": pa.schema([("namespace", _STRING), ("workflow", _STRING), ("seen", TIME), ("document", _STRING)]),
     "windows": pa.schema([WINDOWS.field("node"), *(field for field in WINDOWS if field.name != "node")]),
     "workloads": WORKLOADS,
-    "workload_calls": WORKLOAD_CALLS,
+    "calls": CALLS,
 }
 
 

@@ -135,8 +135,21 @@ WORKLOADS = make_schema(
     slow_bucket=pa.string(),
 )
 
-#: One row per pair of workloads in which `caller` sent requests to `callee`, as seen at time `at`.
-WORKLOAD_CALLS = make_schema(caller=pa.string(), callee=pa.string(), at=TIME)
+#: One row per caller, callee and window of `WINDOWS`, summed over pods. `caller` is a workload. `callee` is a
+#: workload, or the host of a backend, which never contains a slash. `address` is the host that the caller's namespace
+#: reported, or ''. `calls` counts requests or TCP connections, including failed ones, and `duration_s` is their total
+#: time. Null means unknown. `is_confirmed` is true if the callee is a workload and the namespaces of both ends report
+#: the call. Otherwise the row is only the caller's word.
+CALLS = make_schema(
+    time=TIME,
+    seconds=pa.float64(),
+    caller=pa.string(),
+    callee=pa.string(),
+    address=pa.string(),
+    calls=pa.float64(),
+    duration_s=pa.float64(),
+    is_confirmed=pa.bool_(),
+)
 
 #: One row per workflow object.
 WORKFLOWS = make_schema(namespace=pa.string(), workflow=pa.string(), document=pa.string())
@@ -219,7 +232,7 @@ TABLES: Mapping[str, pa.Schema] = {
     "disks": DISKS,
     "windows": WINDOWS,
     "workloads": WORKLOADS,
-    "workload_calls": WORKLOAD_CALLS,
+    "calls": CALLS,
 }
 
 #: Usage metric names by scope. Units are cores, bytes, bytes per second or fractions of time.

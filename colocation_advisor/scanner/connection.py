@@ -118,7 +118,7 @@ def _connect_kubernetes(options: ScanOptions) -> KubernetesClient:
 
 
 def read_cluster(options: ScanOptions, now: datetime) -> ClusterView:
-    """Read owners, pods and nodes. Only a kubeconfig or context that the user named has to work."""
+    """Read owners, pods, Services and nodes. Only a kubeconfig or context that the user named has to work."""
     try:
         client = _connect_kubernetes(options)
     except BadInput as error:
@@ -128,7 +128,8 @@ def read_cluster(options: ScanOptions, now: datetime) -> ClusterView:
     context = resolve_context(options.kubeconfig, options.context)
     list_objects = lru_cache(client.list)  # The plan needs the same lists again.
     try:
-        view = ClusterView(workloads.read_objects(list_objects), list_objects=list_objects, context=context)
+        objects = workloads.read_objects(list_objects, with_services=True)
+        view = ClusterView(objects, list_objects=list_objects, context=context)
     except ColocationError as error:
         return ClusterView(problem=str(error))
     try:

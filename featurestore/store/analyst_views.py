@@ -78,6 +78,7 @@ VIEWS: Final[Mapping[str, str]] = {
             cpu_request_cores, cpu_limit_cores, node_cpu_cores
         FROM windows
     """,
+    "calls": 'SELECT cluster, "time", seconds, caller, callee, address, calls, duration_s, is_confirmed FROM calls',
     "activations": """
         SELECT cluster, "start" AS "time", activation_id, a.function, coalesce(a.node, u.node) AS node,
             coalesce(a.pod, u.pod) AS pod, duration_ms, init_ms, wait_ms, status_code,
@@ -92,7 +93,7 @@ VIEWS: Final[Mapping[str, str]] = {
     """,
 }
 #: The views that grow with time. Each has the column ``time``, and one row per row of the table of its name.
-_HISTORIES: Final = ("windows", "activations", "decisions")
+_HISTORIES: Final = ("windows", "calls", "activations", "decisions")
 _END_OF_TIME: Final = datetime.max.replace(tzinfo=UTC)
 
 

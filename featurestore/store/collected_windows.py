@@ -137,14 +137,10 @@ def append_windows(con: DuckDBPyConnection, cluster: str, windows: pa.Table, col
 
 
 def keep_only_period(con: DuckDBPyConnection, cluster: str, since: datetime, until: datetime) -> None:
-    """Delete the windows that do not start in [since, until), and the workloads that then have no window."""
-    con.execute('DELETE FROM windows WHERE cluster = ? AND ("time" < ? OR "time" >= ?)', [cluster, since, until])
+    """Delete the windows and calls that do not start in [since, until), and the workloads without a window."""
+    for table in ("windows", "calls"):
+        con.execute(f'DELETE FROM {table} WHERE cluster = ? AND ("time" < ? OR "time" >= ?)', [cluster, since, until])
     remaining = "(SELECT DISTINCT workload FROM windows WHERE cluster = $cluster)"
     con.execute(
         f"DELETE FROM workloads WHERE cluster = $cluster AND workload NOT IN {remaining}", {"cluster": cluster}
-    )
-    con.execute(
-        "DELETE FROM workload_calls WHERE cluster = $cluster"
-        f" AND (caller NOT IN {remaining} OR callee NOT IN {remaining})",
-        {"cluster": cluster},
     )

@@ -58,8 +58,8 @@ def _read_workloads(con: DuckDBPyConnection, cluster: str, span: Period) -> pa.T
     return queries.read_workloads(con, cluster)
 
 
-def _read_workload_calls(con: DuckDBPyConnection, cluster: str, span: Period) -> pa.Table:
-    return queries.query_arrow(con, "FROM workload_calls WHERE cluster = ?", [cluster])
+def _read_calls(con: DuckDBPyConnection, cluster: str, span: Period) -> pa.Table:
+    return queries.read_calls(con, cluster, span.since, span.until)
 
 
 def _read_nodes(con: DuckDBPyConnection, cluster: str, span: Period) -> pa.Table:
@@ -95,7 +95,7 @@ EXPORT_SOURCES: Mapping[str, ExportSource] = {
     "workflows": ExportSource(_read_workflows),
     "windows": ExportSource(_read_windows, 'SELECT "time" FROM windows WHERE cluster = $cluster'),
     "workloads": ExportSource(_read_workloads),
-    "workload_calls": ExportSource(_read_workload_calls),
+    "calls": ExportSource(_read_calls, 'SELECT "time" FROM calls WHERE cluster = $cluster'),
 }
 
 
@@ -118,5 +118,5 @@ def split_day(con: DuckDBPyConnection, table: str, cluster: str, day: date) -> l
     """Split one UTC day of a table into time ranges that the export can each read in one short transaction."""
     first = datetime.combine(day, time(), UTC)
     span = Period(first, datetime.max.replace(tzinfo=UTC) if day == date.max else first + timedelta(days=1))
-    is_large = table == "windows" or table in training_data.LARGE_TABLES
+    is_large = table in ("windows", "calls") or table in training_data.LARGE_TABLES
     return training_data.split_period(con, table, cluster, span) if is_large else [span]

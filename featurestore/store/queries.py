@@ -15,6 +15,7 @@ from featurestore.store.database import Store, execute_counting
 from pipeline.records import NodeAddress, Period
 from pipeline.schemas import IMPORTED_UID_PREFIX
 
+_FAR_PAST = datetime(1, 1, 2, tzinfo=UTC)
 _FAR_FUTURE = datetime(9999, 1, 1, tzinfo=UTC)
 
 
@@ -101,10 +102,24 @@ def read_workloads(con: DuckDBPyConnection, cluster: str) -> pa.Table:
     )
 
 
+def read_calls(
+    con: DuckDBPyConnection, cluster: str, since: datetime | None = None, until: datetime | None = None
+) -> pa.Table:
+    """Return the rows of `pipeline.schemas.CALLS` whose window starts in [since, until), in time order."""
+    return query_arrow(
+        con,
+        """
+        SELECT * EXCLUDE (cluster) FROM calls WHERE cluster = ? AND "time" >= ? AND "time" < ?
+        ORDER BY "time", caller, callee
+        """,
+        [cluster, since or _FAR_PAST, until or _FAR_FUTURE],
+    )
+
+
 def read_workload_calls(con: DuckDBPyConnection, cluster: str) -> list[tuple[str, str]]:
-    """Return the sorted (caller, callee) pairs of workloads that are known to call each other."""
+    """Return the sorted (caller, callee) pairs of workloads that have a confirmed call."""
     return con.execute(
-        "SELECT caller, callee FROM workload_calls WHERE cluster = ? ORDER BY ALL", [cluster]
+        "SELECT DISTINCT caller, callee FROM calls WHERE cluster = ? AND is_confirmed ORDER BY ALL", [cluster]
     ).fetchall()
 
 
@@ -305,7 +320,7 @@ _RETENTION_RULES = (
     ),
     ("windows", 'greatest("time", collected) < ?', "usage"),
     ("workloads", '"at" < ?', "placements"),
-    ("workload_calls", '"at" < ?', "usage"),
+    ("calls", '"time" < ?', "usage"),
     ("logged_pods", 'greatest("at", collected) < ?', "activations"),
     ("region_spans", "ended < ?", "activations"),
     (

@@ -34,7 +34,12 @@ EARLIEST_TIME = datetime(200, 1, 1, tzinfo=UTC)
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SAMPLES_PER_WINDOW = 4
-_TIME_COLUMNS: Mapping[str, str] = {"activations": '"start"', "windows": '"time"', "decisions": '"at"'}
+_TIME_COLUMNS: Mapping[str, str] = {
+    "activations": '"start"',
+    "windows": '"time"',
+    "calls": '"time"',
+    "decisions": '"at"',
+}
 
 #: Activation columns that training reads.
 _TRAINING_COLUMNS = (

@@ -47,7 +47,7 @@ _KEYS: Mapping[str, str] = {
     "windows": 'pod, "time"',
     "workloads": "workload",
     "logged_pods": "activation_id",
-    "workload_calls": "caller, callee",
+    "calls": 'caller, callee, "time"',
 }
 
 
@@ -401,21 +401,33 @@ def merge_workloads(con: DuckDBPyConnection, batch: StagedBatch) -> int:
     return int(changed)
 
 
-def merge_workload_calls(con: DuckDBPyConnection, batch: StagedBatch) -> int:
-    """Record which workloads call each other and when this was last seen. Return the number of new pairs."""
-    values: dict[str, object] = {"cluster": batch.cluster}
+_CALL_VALUES = "seconds, address, calls, duration_s, is_confirmed"
+
+
+def merge_calls(con: DuckDBPyConnection, batch: StagedBatch) -> int:
+    """Replace the calls of each listed caller and window, and return the number of rows that are new or changed.
+
+    A later collection may resolve an address to another callee, and must not count the call under both names.
+    """
+    [[since, until]] = con.execute('SELECT min("time"), max("time") FROM listed').fetchall()
+    values: dict[str, object] = {"cluster": batch.cluster, "since": since, "until": until}
+    in_period = 'cluster = $cluster AND "time" BETWEEN $since AND $until'
     con.execute(
-        """
-        UPDATE workload_calls AS c SET "at" = l."at" FROM listed AS l
-        WHERE c.cluster = $cluster AND c.caller = l.caller AND c.callee = l.callee AND c."at" < l."at"
+        f"""
+        DELETE FROM calls WHERE {in_period} AND rowid IN (
+            SELECT place FROM (SELECT rowid AS place, * FROM calls WHERE {in_period}) AS c
+            SEMI JOIN listed USING (caller, "time")
+            ANTI JOIN listed AS l ON l."time" = c."time" AND l.caller = c.caller AND l.callee = c.callee
+                AND ({_qualify("l", _CALL_VALUES)}) IS NOT DISTINCT FROM ({_qualify("c", _CALL_VALUES)})
+        )
         """,
         values,
     )
     return execute_counting(
         con,
-        """
-        INSERT INTO workload_calls SELECT $cluster, caller, callee, "at" FROM listed
-        ANTI JOIN (FROM workload_calls WHERE cluster = $cluster) AS stored USING (caller, callee)
+        f"""
+        INSERT INTO calls BY NAME SELECT $cluster AS cluster, * FROM listed
+        ANTI JOIN (FROM calls WHERE {in_period}) AS stored USING ("time", caller, callee) ORDER BY "time"
         """,
         values,
     )
@@ -431,7 +443,7 @@ MERGES: Mapping[str, Merge] = {
     "disks": merge_disks,
     "logged_pods": activation_pods.merge_logged_pods,
     "workloads": merge_workloads,
-    "workload_calls": merge_workload_calls,
+    "calls": merge_calls,
 }
 
 

@@ -150,7 +150,7 @@ def _export_day(
     [[count]] = con.execute("SELECT count(*) FROM exported").fetchall()
     order = ", ".join(f'"{name}"' for name in EXPORT_TABLES[table].names)
     temporary.parent.mkdir(exist_ok=True)
-    if day is None:
+    if day is None or "node" not in EXPORT_TABLES[table].names:
         temporary.mkdir()
         target = temporary / "data_0.parquet"
         options = ""

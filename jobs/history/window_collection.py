@@ -131,12 +131,12 @@ def _resume_windows(
 
 
 def read_current_objects(cluster: ClusterSettings, functions: FunctionIndex) -> workloads.ClusterObjects:
-    """Return the pods and their owners, or none if the API is not configured or fails."""
+    """Return the pods, their owners and the Services, or none if the API is not configured or fails."""
     if (kubernetes := cluster.kubernetes) is not None:
         try:
             client = connect_kubernetes(kubernetes)
             return workloads.read_objects(
-                client.list, function_labels=kubernetes.function_labels, functions=functions
+                client.list, with_services=True, function_labels=kubernetes.function_labels, functions=functions
             )
         except ColocationError as error:  # the Kubernetes sources report the failure
             _log.debug("owners come from earlier collections", cluster=cluster.name, error=str(error))

@@ -67,6 +67,13 @@ class CurrentPod(NamedTuple):
     addresses: tuple[PodAddress, ...] = ()
 
 
+class Service(NamedTuple):
+    """The workloads that a Service selects, and its addresses."""
+
+    workloads: frozenset[Workload]
+    cluster_ips: tuple[str, ...] = ()
+
+
 @dataclass(frozen=True, slots=True)
 class ClusterObjects:
     """The workloads and pods of a cluster.
@@ -77,6 +84,7 @@ class ClusterObjects:
         pods: The pods that are bound to a node.
         rejected: Malformed objects.
         failures: Lists that could not be read, for example for lack of permission.
+        services: The Services by namespace and name, or None if they were not read.
     """
 
     selectors: Mapping[Workload, str | None] = field(default_factory=dict)
@@ -84,6 +92,7 @@ class ClusterObjects:
     pods: Mapping[PodName, CurrentPod] = field(default_factory=dict)
     rejected: tuple[Rejection, ...] = ()
     failures: tuple[SourceError, ...] = ()
+    services: Mapping[tuple[str, str], Service] | None = None
 
 
 class _OwnerObject(msgspec.Struct):
@@ -109,6 +118,21 @@ class _PodObject(msgspec.Struct):
     status: _Status | None = None
 
 
+class _ServiceSpec(msgspec.Struct, rename={"cluster_ip": "clusterIP", "cluster_ips": "clusterIPs"}):
+    selector: dict[str, str] | None = None
+    cluster_ip: str | None = None
+    cluster_ips: list[str] | None = None
+
+
+class _ServiceObject(msgspec.Struct):
+    metadata: api_structs.Meta
+    spec: _ServiceSpec | None = None
+
+
+#: The labels of pods or their templates, by namespace and workload.
+_Members = Mapping[str, Mapping[Workload, list[Labels]]]
+
+_SERVICE_DECODER: Final = msgspec.json.Decoder(_ServiceObject)
 _OWNER_DECODER: Final = msgspec.json.Decoder(_OwnerObject)
 _POD_DECODER: Final = msgspec.json.Decoder(_PodObject)
 
@@ -192,10 +216,39 @@ def list_owners(list_objects: ListObjects, path: str) -> tuple[tuple[msgspec.Raw
     return tuple(items), failures
 
 
+def _read_services(
+    list_objects: ListObjects, running: _Members, declared: _Members
+) -> dict[tuple[str, str], Service] | None:
+    """Match each Service with the running pods, or else with the templates. Return None if the list fails."""
+
+    def select(members: Mapping[Workload, list[Labels]], selector: Labels) -> frozenset[Workload]:
+        return frozenset(
+            workload for workload, pods in members.items() if any(selector.items() <= pod.items() for pod in pods)
+        )
+
+    def parse_service(item: msgspec.Raw) -> tuple[tuple[str, str], Service]:
+        service = api_structs.decode(_SERVICE_DECODER, "service", item)
+        namespace = service.metadata.namespace or ""
+        spec = service.spec or _ServiceSpec()
+        selected = frozenset[Workload]()
+        if spec.selector:
+            selected = select(running.get(namespace, {}), spec.selector)
+            selected = selected or select(declared.get(namespace, {}), spec.selector)
+        cluster_ips = {spec.cluster_ip or "", *(spec.cluster_ips or ())} - {"", "None"}
+        return (namespace, service.metadata.name or ""), Service(selected, tuple(sorted(cluster_ips)))
+
+    try:
+        items = list_objects(api_paths.SERVICES.path()).items
+    except SourceError:  # Addresses are then resolved by the names of the workloads.
+        return None
+    return dict(parse_items("services", items, parse_service)[0])
+
+
 def read_objects(
     list_objects: ListObjects,
     *,
     with_pods: bool = True,
+    with_services: bool = False,
     function_labels: tuple[str, str] = FUNCTION_LABELS,
     functions: FunctionIndex | None = None,
 ) -> ClusterObjects:
@@ -204,6 +257,7 @@ def read_objects(
     Args:
         list_objects: Function that lists Kubernetes objects.
         with_pods: Whether to read the pods too.
+        with_services: Whether to read the Services too, if that is possible.
         function_labels: Labels that contain a function's namespace and action.
         functions: Known functions, used to identify unlabelled pods by their names.
 
@@ -217,6 +271,7 @@ def read_objects(
     index = functions or FunctionIndex()
     template_labels = defaultdict[str, list[Labels]](list)
     members = defaultdict[str, dict[Workload, list[Labels]]](dict)  # pods and templates by namespace and workload
+    running = defaultdict[str, dict[Workload, list[Labels]]](dict)
     groups: set[Workload] = set()
 
     def add_member(workload: Workload, name: str, labels: Labels) -> None:
@@ -279,6 +334,8 @@ def read_objects(
         )
         if pod.owner_kind != "Job":  # its template is a member
             add_member(current.workload, pod.name, pod.labels)
+        if not pod.terminal:
+            running[pod.namespace].setdefault(workload, []).append(pod.labels)
         return (pod.namespace, pod.name), current
 
     for kind, path in OWNER_PATHS.items():
@@ -290,4 +347,5 @@ def read_objects(
         others = [labels for workload, each in in_namespace.items() if workload != group for labels in each]
         selector = derive_run_selector(in_namespace[group], others)
         selectors[group] = _encode_selector(selector)
-    return ClusterObjects(selectors, owners, dict(pods), (*rejected, *rejected_pods), tuple(failures))
+    services = _read_services(list_objects, running, members) if with_services and (pods or selectors) else None
+    return ClusterObjects(selectors, owners, dict(pods), (*rejected, *rejected_pods), tuple(failures), services)

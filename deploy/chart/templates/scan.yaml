@@ -41,7 +41,7 @@ metadata:
   labels:
     {{- include "advisor.labels" . | nindent 4 }}
 rules:
-  - {apiGroups: [""], resources: [pods, nodes, namespaces, limitranges, persistentvolumes, resourcequotas], verbs: [list]}
+  - {apiGroups: [""], resources: [pods, nodes, namespaces, services, limitranges, persistentvolumes, resourcequotas], verbs: [list]}
   - {apiGroups: [autoscaling], resources: [horizontalpodautoscalers], verbs: [list]}
   - {apiGroups: [apps], resources: [deployments, statefulsets, daemonsets, replicasets], verbs: [list]}
   - {apiGroups: [batch], resources: [cronjobs, jobs], verbs: [list]}

@@ -17,6 +17,7 @@ from pipeline.collectors.node_usage import strip_port
 from pipeline.collectors.usage_query_runner import VIRTUAL_BLOCK_DEVICES, VIRTUAL_INTERFACES
 from pipeline.collectors.windows import kubeletstats
 from pipeline.collectors.windows import survey as metrics
+from pipeline.collectors.windows.calls import CallReader
 from pipeline.collectors.windows.counters import (
     MIN_SERVER_WINDOW_S,
     Aggregation,
@@ -38,7 +39,7 @@ from pipeline.inventory import EXPORTERS, SeenMetrics
 from pipeline.objects.workloads import is_valid_name
 from pipeline.promql import Counter, build_selector, join_labels, join_matchers, match_any
 from pipeline.records import Batch, Labels, LatencySource, NodeFacts
-from pipeline.schemas import TIME, WINDOW_MEASUREMENTS, WINDOWS, WORKLOAD_CALLS, WORKLOADS
+from pipeline.schemas import CALLS, TIME, WINDOW_MEASUREMENTS, WINDOWS, WORKLOADS
 from pipeline.source_interfaces import MetricsSource
 
 #: The name or address of a node.
@@ -85,7 +86,7 @@ class CollectedWindows:
         grid: The period.
         windows: Rows of `WINDOWS`.
         workloads: Rows of `WORKLOADS`, without selectors.
-        calls: Rows of `WORKLOAD_CALLS`.
+        calls: Rows of `CALLS`, for the whole cluster even if only some nodes are read.
         latency_sources: The latency metric of each workload that has one.
         guessed_pods: Pods whose workload was guessed from their name.
         unmatched_families: Latency metrics that have requests, none of which could be assigned to a pod on a node.
@@ -105,7 +106,7 @@ class CollectedWindows:
 
     def build_workload_batches(self) -> list[Batch]:
         """Return the workloads and their calls as batches for the store."""
-        tables = {"workloads": self.workloads, "workload_calls": self.calls}
+        tables = {"workloads": self.workloads, "calls": self.calls}
         return [Batch(name, rows, complete=False) for name, rows in tables.items() if rows.num_rows]
 
 
@@ -224,18 +225,25 @@ def _collect_part(
         node_usage["node_busy_ratio"] = _subtract_idle(read_mode("idle"), read_mode("iowait"))
     windows = _build_table(grid, usage, latency, history, history.read_nodes(hosts), node_usage)
     at = to_datetime(grid.end)
-    calls = [(caller, callee, at) for caller, callee in sorted(history.read_calls())]
     workloads = [
         workload_row(workload, None, at, *reader.sources.get(name, ()))
         for name, workload in sorted(history.workloads.items())
     ]
+    guessed = frozenset(history.guessed)  # The calls add the pods of the nodes that are not read.
+    calls = CALLS.empty_table()
+    if survey.calls:
+        running = set(usage)
+        if options.nodes:
+            everywhere = replace(genuine, node_match="")
+            running.update(location.pod for location in locate_pods(source, grid, survey, everywhere, history))
+        calls = CallReader(source, grid, options, history, running, known.objects).read(survey)
     return CollectedWindows(
         grid,
         windows,
         rows_to_table(WORKLOADS, workloads),
-        rows_to_table(WORKLOAD_CALLS, list(calls)),
+        calls,
         reader.sources,
-        frozenset(history.guessed),
+        guessed,
         frozenset(reader.unmatched),
         frozenset(history.list_nodes() - measured),
         survey.notes.union(reader.notes, history.notes, history.targets.list_notes()),

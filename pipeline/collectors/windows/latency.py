@@ -39,7 +39,7 @@ from pipeline.source_interfaces import MetricsSource
 Columns = dict[str, Floats]
 
 #: Labels that tell apart several scrapes of the same pod.
-_TARGET_LABELS: Final = ("job", "instance", "service", "container", "prometheus")
+TARGET_LABELS: Final = ("job", "instance", "service", "container", "prometheus")
 
 #: A workload's preferred metric is skipped if it counts less than this share of another one's requests.
 _MIN_REQUEST_SHARE: Final = 0.2
@@ -173,7 +173,7 @@ class LatencyReader:
         return by_pod
 
     def _list_target_labels(self, signal: LatencySignal) -> tuple[str, ...]:
-        return (*_TARGET_LABELS, *self._options.replica_labels, *filter(None, [signal.family.stage_label]))
+        return (*TARGET_LABELS, *self._options.replica_labels, *filter(None, [signal.family.stage_label]))
 
     def _list_group_labels(self, signal: LatencySignal) -> tuple[str, ...]:
         labels = (*IDENTITY_LABELS, *signal.pod_labels, *PROCESS_LABELS, *ORIGIN_LABELS)

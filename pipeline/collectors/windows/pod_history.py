@@ -1,4 +1,4 @@
-"""The workloads, nodes, requests and limits of the pods in Prometheus, and the calls between workloads."""
+"""The workloads, nodes, requests and limits of the pods in Prometheus."""
 
 import ipaddress
 import math
@@ -18,8 +18,6 @@ from pipeline.collectors.windows.provenance import ORIGIN_LABELS, ScrapeTargets
 from pipeline.collectors.windows.survey import (
     CONTAINERS,
     IDENTITY_LABELS,
-    ISTIO_CALLS,
-    LINKERD_CALLS,
     NAMESPACE_LABELS,
     NETWORK,
     OWNER_RULE,
@@ -50,11 +48,6 @@ from pipeline.workload_names import WorkloadName
 #: Labels that identify a process that reports through OpenTelemetry. Prometheus adds the prefix ``exported_`` when it
 #: scrapes a collector without ``honor_labels``.
 PROCESS_LABELS: Final = ("job", "instance", "exported_job", "exported_instance")
-
-#: Anyone can make a proxy report a request that it denies. The labels are those of Istio and of Linkerd.
-_NOT_DENIED: Final = (
-    'response_code!~"401|403",status_code!~"401|403",grpc_response_status!~"7|16",grpc_status!~"7|16"'
-)
 
 #: A pod that sees one of these interfaces is on the host network.
 _HOST_INTERFACES: Final = "(cni|cbr|docker)[0-9]+|(veth|cali|cilium_|lxc|flannel|azv|gke|kube-).*|eni[0-9a-f]+"
@@ -196,7 +189,7 @@ class PodHistory:
         self._namespaces = {key[0] for key in (*self._nodes, *known.objects.pods, *known.objects.selectors)}
         self._processes = defaultdict[tuple[str, ...], set[PodName]](set)
         self._process_namespaces = defaultdict[tuple[str, ...], set[str]](set)
-        for dotted, _ in self._query(("target_info",), None):
+        for dotted, _ in self.read_last_values(("target_info",), None):
             labels = {label.replace(".", "_"): value for label, value in dotted.items()}
             if "k8s_pod_name" in labels and (process := pod_from_labels(labels)):
                 self._processes[self._identify_process(labels)].add(process)
@@ -419,61 +412,6 @@ class PodHistory:
         with skip_if_refused("kube_pod_info over time", self.notes, too_large=True):
             result += self._source(promql, since, until, timedelta(seconds=step_s))
         return result
-
-    def read_calls(self) -> set[tuple[str, str]]:
-        """Return the callers and callees among `workloads` that Istio's or Linkerd's proxies report.
-
-        A call excuses a slowdown, so one between two namespaces counts only if both report it.
-        """
-        by_name = {(workload.namespace, workload.name): key for key, workload in self.workloads.items()}
-
-        def find(namespace: str, name: str) -> str | None:
-            revision = identify_workload(namespace, "", {}, "Deployment", name)  # Knative has a Deployment for each
-            return by_name.get((namespace, name)) or by_name.get((namespace, revision.name))
-
-        claims: list[tuple[str | None, str | None, Labels]] = []
-        ends = ("source_workload", "destination_workload")
-        for labels, _ in self._query(ISTIO_CALLS, (*ends, *(f"{end}_namespace" for end in ends)), _NOT_DENIED):
-            caller, callee = (find(labels.get(f"{end}_namespace", ""), labels.get(end, "")) for end in ends)
-            claims.append((caller, callee, labels))
-        owners = ("deployment", "statefulset", "daemonset", "cronjob")
-        by = (*IDENTITY_LABELS, "dst_namespace", *owners, *(f"dst_{kind}" for kind in owners))
-        for labels, _ in self._query(LINKERD_CALLS, by, 'direction="outbound"'):
-            source, target = (
-                next((labels[prefix + kind] for kind in owners if prefix + kind in labels), "")
-                for prefix in ("", "dst_")
-            )
-            pod = pod_from_labels(labels)
-            if pod and all(map(is_valid_name, pod)) and self.targets.judge(labels, pod) != "forged":
-                caller = self.find_workload(pod)
-            else:
-                caller = find(labels.get("namespace", ""), source)
-            claims.append((caller, find(labels.get("dst_namespace", ""), target), labels))
-
-        # Linkerd's inbound proxy knows only the caller's identity, ``ACCOUNT.NAMESPACE.serviceaccount.DOMAIN``.
-        inbound = join_matchers('direction="inbound"', _NOT_DENIED)
-        clients = {
-            (labels.get("client_id", "").partition(".serviceaccount.")[0].rpartition(".")[2], self.find_workload(pod))
-            for labels, _ in self._query(LINKERD_CALLS, (*IDENTITY_LABELS, "client_id"), inbound)
-            if (pod := pod_from_labels(labels))
-            and all(map(is_valid_name, pod))
-            and self.targets.judge(labels, pod) != "forged"
-        }
-
-        unconfirmed: dict[tuple[str, str], set[str]] = {}
-        for caller, callee, labels in claims:
-            if caller and callee and caller != callee:
-                parties = {WorkloadName.parse(caller).namespace, WorkloadName.parse(callee).namespace}
-                if witnesses := self.targets.find_witnesses(labels, parties):
-                    if (WorkloadName.parse(caller).namespace, callee) in clients:
-                        witnesses.add(WorkloadName.parse(callee).namespace)
-                    unconfirmed[caller, callee] = unconfirmed.get((caller, callee), parties) - witnesses
-        if any(unconfirmed.values()):
-            self.notes.add(
-                "Some calls between namespaces are reported by only one side, and were ignored. Among these"
-                " workloads, a busy callee can look like an aggressor."
-            )
-        return {call for call, missing in unconfirmed.items() if not missing}
 
     def find_cpu_settings(self, pod: PodName) -> tuple[Floats, Floats]:
         """Return a pod's CPU request and limit in each window, or NaN. It has no limit if one container has none."""
@@ -768,11 +706,11 @@ class PodHistory:
         matchers = join_matchers(matchers, self._survey.without_impostors)
         return [
             (labels, value)
-            for labels, value in self._query((metric,), (*IDENTITY_LABELS, *by), matchers)
+            for labels, value in self.read_last_values((metric,), (*IDENTITY_LABELS, *by), matchers)
             if self.targets.is_monitoring(labels, _find_cluster_namespace(labels))
         ]
 
-    def _query(
+    def read_last_values(
         self, metrics: Sequence[str], by: Sequence[str] | None, matchers: str = ""
     ) -> list[tuple[Labels, float]]:
         """Return the labels `by`, or all labels, and the last value of each series of the metrics."""

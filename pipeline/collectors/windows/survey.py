@@ -12,6 +12,7 @@ from typing import Final, NamedTuple, TypeVar
 import numpy as np
 import pyarrow as pa
 
+from pipeline.call_sources import CALL_SOURCES, LINKERD_INBOUND, CallSource, select_call_sources
 from pipeline.collectors.node_usage import strip_port
 from pipeline.collectors.windows import kubeletstats
 from pipeline.collectors.windows.cluster_selection import (
@@ -58,8 +59,6 @@ _CADVISOR: Final = (CPU, MEMORY, *NETWORK, *DISK, *THROTTLING, PRESSURE)
 CPU_METRICS: Final = (CPU, *kubeletstats.SPELLINGS)
 
 OWNER_RULE: Final = "namespace_workload_pod:kube_pod_owner:relabel"
-ISTIO_CALLS: Final = ("istio_requests_total", "istio_request_duration_milliseconds_count")
-LINKERD_CALLS: Final = ("response_total", "response_latency_ms_count")
 NODE_CPU: Final = "node_cpu_seconds_total"
 RESTARTS: Final = "kube_pod_container_status_restarts_total"
 PROBES: Final = "prober_probe_total"
@@ -93,7 +92,7 @@ _CLUSTER_METRICS: Final = (
 _TARGET: Final = ("job", "instance")
 #: A timer is sampled in each namespace of its targets, so that one tenant's series cannot displace another's.
 _SAMPLE_GROUPS: Final = "job, namespace, kubernetes_namespace"
-_POD_METRICS: Final = ("target_info", *ISTIO_CALLS, *LINKERD_CALLS)
+_POD_METRICS: Final = ("target_info", *LINKERD_INBOUND)
 
 #: Labels that name an application's pod and its namespace. ``pod`` comes last, because it names the scraped pod,
 #: which may be an agent that reports on other pods.
@@ -245,6 +244,7 @@ class Survey:
         cpu_metric: The first of `CPU_METRICS` that the server has.
         names: The names of all metrics, or None if the server does not list them. Any tenant can add one.
         seen: The input of the inventory.
+        calls: The metrics of calls, each with the typical time between two samples.
     """
 
     since: float
@@ -265,6 +265,7 @@ class Survey:
     cpu_metric: str = CPU
     names: frozenset[str] | None = None
     seen: SeenMetrics = field(default_factory=SeenMetrics)
+    calls: Mapping[CallSource, int] = field(default_factory=dict)
 
     @property
     def resolution_s(self) -> int:
@@ -400,7 +401,9 @@ def _survey_with(
     notes.update(note for each in targets.values() for note in each.list_notes())
 
     families = select_by_name(names, options.families)
-    wanted = [*_POD_METRICS, *(family.count_series for family in families)]
+    call_sources = select_call_sources(names)
+    wanted = [*_POD_METRICS, *(each.count_series for each in call_sources)]
+    wanted += [family.count_series for family in families]
     wanted += [family.metric for family in families if family.count_metric]
     wanted = [name for name in dict.fromkeys(wanted) if name in names]
     series: dict[str, int] = {}
@@ -456,6 +459,15 @@ def _survey_with(
         key=lambda signal: (signal.family.tier, signal.family.tier > Tier.KNOWN and not signal.family.matchers)
     )
 
+    calls = {}
+    for metric in call_sources:
+        if metric.count_series in last_seen:
+            with skip_if_refused(metric.metric, notes, too_large=True):
+                count_calls = metric.build_counters(options.match)[0]
+                at = last_seen[metric.count_series]
+                if not metric.is_native or _is_native_histogram(source, count_calls, at):
+                    calls[metric] = _vote(_measure_namespace_intervals(source, count_calls, at), interval_s)
+
     steal, idle = (build_selector(NODE_CPU, match, f'mode="{mode}"') for mode in ("steal", "idle"))
     has_steal = NODE_CPU in last_seen and _has_genuine_value(source, steal, last_seen[NODE_CPU], targets)
     steal_interval_s = 0
@@ -495,6 +507,7 @@ def _survey_with(
         cpu_metric=cpu_metric,
         names=None if _UNLISTED_NOTE in notes else frozenset(names),
         seen=seen,
+        calls=calls,
     )
 
 
@@ -612,10 +625,15 @@ def _count_state_targets(exposed: Sequence[_Exposed]) -> int:
     return times.count(max(times, default=0.0))
 
 
+def list_largest(counts: Mapping[tuple[str, str], float]) -> list[tuple[str, str]]:
+    """Return the labels and values with the most series, as many as one query can exclude."""
+    usable = (key for key in counts if 0 < len(key[1]) <= MAX_LABEL_LENGTH)
+    return sorted(usable, key=lambda key: (-counts[key], key))[:_MAX_EXCLUSIONS]
+
+
 def _exclude_largest(counts: Mapping[tuple[str, str], float]) -> tuple[str, float]:
     """Return matchers against the labels and values with the most series, and the number of those series."""
-    usable = (key for key in counts if 0 < len(key[1]) <= MAX_LABEL_LENGTH)
-    largest = sorted(usable, key=lambda key: (-counts[key], key))[:_MAX_EXCLUSIONS]
+    largest = list_largest(counts)
     matchers = (f"{quote_label(label)}!={quote_string(value)}" for label, value in largest)
     return ",".join(matchers), sum(counts[key] for key in largest)
 
@@ -684,7 +702,8 @@ def _list_names(
     notes.add(_UNLISTED_NOTE)
     metrics = [family.metric for family in (*options.families, *LATENCY_FAMILIES) if family.metric]
     parts = ("", "_count", "_sum", "_bucket")
-    return {*_CLUSTER_METRICS, *EXPORTERS, *_POD_METRICS, *(name + part for name in metrics for part in parts)}
+    timers = (name + part for name in metrics for part in parts)
+    return {*_CLUSTER_METRICS, *EXPORTERS, *_POD_METRICS, *timers, *(each.count_series for each in CALL_SOURCES)}
 
 
 def _has_bare_pods(source: MetricsSource, match: str, since: float, until: float) -> bool:
@@ -709,8 +728,8 @@ def _find_signal(
 ) -> LatencySignal | None:
     """Inspect a timer's series at one time. Return None if they do not describe the requests of pods."""
     count, total = family.build_counters(match)
-    if family.is_native and not _query_number(source, f"count({count.function}({count.promql}))", at, optional=True):
-        return None  # a gauge, or the quantiles of a summary
+    if family.is_native and not _is_native_histogram(source, count, at):
+        return None
     pod_labels = family.pod_labels
     if family.tier > Tier.KNOWN or "." in family.metric:
         # The counter of requests may have labels that the counter of time lacks.
@@ -740,7 +759,7 @@ def _find_signal(
         return None
     if not targets and not (family.metric and family.tier <= Tier.KNOWN):
         return None
-    floods = {} if family.tier is Tier.CUSTOM else _find_floods(targets, pod_labels, scraped)
+    floods = {} if family.tier is Tier.CUSTOM else find_floods(targets, pod_labels, scraped, _MAX_SERIES_PER_POD)
     exclusions, excluded = _exclude_largest(floods)
     if exclusions:
         notes.add(
@@ -751,17 +770,21 @@ def _find_signal(
     is_direct = "target_info" not in names and all(
         labels.keys() - {"namespace", "job", "instance"} == {"pod"} for labels, _ in targets
     )
-    by_namespace = _measure_intervals(source, family.build_counters(match)[0], at, "namespace")
-    intervals = {labels.get("namespace", ""): interval_s for labels, interval_s in by_namespace}
+    intervals = _measure_namespace_intervals(source, family.build_counters(match)[0], at)
     has_buckets = f"{family.metric}_bucket" in names and not family.count_metric
     series = max(int(sum(number for _, number in targets) - excluded), 1)
     return LatencySignal(family, series, _DEFAULT_INTERVAL_S, has_buckets, pod_labels, is_direct, intervals)
 
 
-def _find_floods(
-    counts: Sequence[tuple[Labels, float]], pod_labels: Sequence[str], scraped: ScrapeTargets
+def _is_native_histogram(source: MetricsSource, count: Counter, at: float) -> bool:
+    """Return False for a gauge, and for the quantiles of a summary."""
+    return bool(_query_number(source, f"count({count.function}({count.promql}))", at, optional=True))
+
+
+def find_floods(
+    counts: Sequence[tuple[Labels, float]], pod_labels: Sequence[str], scraped: ScrapeTargets, limit: int
 ) -> dict[tuple[str, str], float]:
-    """Count the series of the pods that have too many, by a label and value that no other namespace shares."""
+    """Count the series of the pods that exceed a limit, by a label and value that no other namespace shares."""
 
     def find_first(labels: Labels, names: Sequence[str]) -> tuple[str, str]:
         return next(((name, labels[name]) for name in names if name in labels), ("", ""))
@@ -779,7 +802,7 @@ def _find_floods(
     floods = defaultdict[tuple[str, str], float](float)
     for pod, by_namespace in by_pod.items():
         for namespace, number in by_namespace.items():
-            if number > _MAX_SERIES_PER_POD:  # A selector cannot exclude a name in only one namespace.
+            if number > limit:  # A selector cannot exclude a name in only one namespace.
                 floods[pod if len(by_namespace) == 1 else namespace] += number
     return floods
 
@@ -806,6 +829,11 @@ def _measure_genuine_interval(
     by_target = _measure_intervals(source, counter, at, join_labels(_TARGET))
     genuine = [interval_s for labels, interval_s in by_target if probes[at].is_monitoring(labels, "")]
     return statistics.median_low(genuine or [_DEFAULT_INTERVAL_S])
+
+
+def _measure_namespace_intervals(source: MetricsSource, counter: Counter, at: float) -> dict[str, int]:
+    by_namespace = _measure_intervals(source, counter, at, "namespace")
+    return {labels.get("namespace", ""): interval_s for labels, interval_s in by_namespace}
 
 
 def _measure_intervals(source: MetricsSource, counter: Counter, at: float, by: str) -> list[tuple[Labels, int]]:

@@ -6,6 +6,7 @@ import pytest
 
 from featurestore.store import queries, upserts
 from featurestore.store.database import Store
+from pipeline.schemas import CALLS
 from tests.support.stores import NOON, minutes, put, select
 
 
@@ -43,13 +44,30 @@ def test_a_known_selector_and_latency_source_are_kept(store):
     assert select(store, 'SELECT selector, latency_source, minute("at") FROM workloads') == [("{}", "istio", 2)]
 
 
-def test_a_call_is_stored_once_with_the_time_it_was_last_seen(store):
-    changes = [
-        put(store, "workload_calls", {"caller": "a", "callee": "b", "at": NOON + minutes(minute)}).rows
-        for minute in (1, 3, 2)
+def call(minute, callee, **values):
+    ends = {"caller": "shop/deployment/cart", "callee": callee, "address": "db", "is_confirmed": "/" in callee}
+    return {"time": NOON + minutes(minute), "seconds": 60.0, **ends, **values}
+
+
+def test_a_later_collection_replaces_the_calls_of_a_caller_in_its_windows(store):
+    database = "shop/statefulset/db"
+    first = [call(0, "db.shop", calls=4.0), call(1, "db.shop", calls=5.0)]
+    assert [put(store, "calls", *first).rows for _ in range(2)] == [2, 0]
+    assert store.read(lambda con: queries.read_workload_calls(con, "east")) == []
+
+    later = [call(1, database, calls=5.0), call(2, database, calls=1.0)]
+    assert put(store, "calls", *later).rows == 2
+    assert put(store, "calls", call(2, database, calls=6.0, duration_s=0.5)).rows == 1
+    assert select(store, 'SELECT callee, calls, duration_s FROM calls ORDER BY "time"') == [
+        ("db.shop", 4.0, None),
+        (database, 5.0, None),
+        (database, 6.0, 0.5),
     ]
-    assert changes == [1, 0, 0]
-    assert select(store, 'SELECT caller, callee, minute("at") FROM workload_calls') == [("a", "b", 3)]
+    assert store.read(lambda con: queries.read_workload_calls(con, "east")) == [("shop/deployment/cart", database)]
+    second = store.read(lambda con: queries.read_calls(con, "east", NOON + minutes(1), NOON + minutes(2)))
+    assert second.schema == CALLS
+    assert second.to_pylist() == [{**later[0], "duration_s": None}]
+    assert store.read(lambda con: queries.read_calls(con, "east")).num_rows == 3
 
 
 def test_the_age_of_old_windows_counts_from_their_import(store):

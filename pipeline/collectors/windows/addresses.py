@@ -1,0 +1,119 @@
+"""Finds the workload behind an address that a caller reports.
+
+An address that leads to no single workload is a *backend*, which is known only by its host.
+"""
+
+import ipaddress
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from pipeline.collectors.workloads import ClusterObjects, PodName
+from pipeline.objects.workloads import Workload, identify_workload
+
+_MAX_ADDRESS_LENGTH: Final = 2048
+#: Such as ``https://``, ``jdbc:postgresql://`` and gRPC's ``dns:///``.
+_SCHEME: Final = re.compile(r"(?:dns|passthrough|xds):///|(?:jdbc:|r2dbc:)?[a-z][a-z0-9+.-]*://")
+#: The host in a connection string such as ``host=db password=x`` or ``Server=tcp:db,1433;Password=x``.
+_HOST_SETTING: Final = re.compile(r"(?:^|[;\s])(?:host|server|data source) ?= ?(?:tcp:)?([^;\s]+)")
+_HOST_AND_PORT: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|(\w[\w.-]{0,252}))(?::\d+)?", re.ASCII)
+#: What exporters write if they do not know the host, and the caller's own pod.
+_NO_HOSTS: Final = ("unknown", "none", "passthroughcluster", "blackholecluster", "localhost")
+
+
+def parse_host(address: str) -> str:
+    """Return only the host of an address, URL or connection string, in lower case.
+
+    The result is empty for the local host, and if the host cannot be told apart from a password.
+    """
+    if len(address) > _MAX_ADDRESS_LENGTH:
+        return ""
+    text = address.strip().lower()
+    if re.match(r"[\w ]+=", text):
+        hosts = _HOST_SETTING.findall(text)
+        text = hosts[0] if len(hosts) == 1 else ""
+    elif scheme := _SCHEME.match(text):
+        text = text[scheme.end() :]
+    authority, *rest = re.split(r"[/?#;\s]", text, maxsplit=1)
+    if any("@" in part for part in rest):  # Either the password has a delimiter, or the query has a password.
+        return ""
+    first_server = authority.rpartition("@")[2].partition(",")[0]
+    host = first_server.removeprefix("tcp(").removesuffix(")")  # Go's driver for MySQL
+    if parts := _HOST_AND_PORT.fullmatch(host):
+        host = (parts[1] or parts[2]).rstrip(".")
+    if ip := _parse_ip(host):
+        return "" if ip.is_loopback or ip.is_unspecified or "%" in host else str(ip)
+    return host if parts and host not in _NO_HOSTS else ""
+
+
+def qualify_host(host: str, namespace: str) -> str:
+    """Return ``NAME.NAMESPACE`` for each spelling of a Service in the caller's `namespace`. Other hosts stay."""
+    if "." not in host and ":" not in host:
+        return f"{host}.{namespace}"
+    return re.sub(r"^([^.]+(?:\.[^.]+){1,2}?)\.svc(?:\..*)?$", r"\1", host)
+
+
+def _parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    try:
+        return ipaddress.ip_address(host)
+    except ValueError:
+        return None
+
+
+class AddressBook:
+    """The workloads of one period by their names and addresses.
+
+    Args:
+        workloads: The workloads that ran.
+        pods: The name of the workload of each pod that ran.
+        objects: The current objects of the Kubernetes API, if it is available.
+    """
+
+    def __init__(self, workloads: Iterable[Workload], pods: Mapping[PodName, str], objects: ClusterObjects) -> None:
+        self._pods = pods
+        self._objects = objects
+        self._services = objects.services or {}
+        self._cluster_ips = {ip: service for service in self._services.values() for ip in service.cluster_ips}
+        self._by_name = defaultdict[tuple[str, str], list[Workload]](list)
+        for workload in workloads:
+            self._by_name[workload.namespace, workload.name].append(workload)
+
+    def find_workload(self, namespace: str, name: str) -> str | None:
+        """Return the only workload that a mesh can mean by a name."""
+        revision = identify_workload(namespace, "", {}, "Deployment", name)  # Knative has a Deployment for each
+        workloads = self._by_name.get((namespace, name)) or self._by_name.get((namespace, revision.name), [])
+        return workloads[0].key if len(workloads) == 1 else None
+
+    def resolve(self, host: str, namespace: str) -> str:
+        """Return the workload that a pod in a namespace reaches at a host, or else the name of the backend."""
+        qualified = qualify_host(host, namespace)
+        parts = qualified.split(".")
+        workloads: list[Workload] = []
+        pod = None
+        if service := self._cluster_ips.get(host):
+            workloads = list(service.workloads)
+        elif len(parts) == 2:
+            workloads = self._list_servers(parts[1], parts[0])
+            if not workloads and "." in host and self._may_be_member(parts[0], parts[1], namespace):
+                pod = (namespace, parts[0])
+        elif len(parts) == 3 and self._may_be_member(*parts):
+            pod = (parts[2], parts[0])
+        if pod is not None:
+            return self._pods[pod]
+        return workloads[0].key if len(workloads) == 1 else qualified
+
+    def _list_servers(self, namespace: str, name: str) -> list[Workload]:
+        """Return the workloads behind a Service. One that has been deleted may have had a Service of its name."""
+        if service := self._services.get((namespace, name)):
+            return list(service.workloads)
+        namesakes = self._by_name.get((namespace, name), [])
+        if self._objects.services is not None and any(each in self._objects.selectors for each in namesakes):
+            return []
+        return namesakes
+
+    def _may_be_member(self, pod: str, service: str, namespace: str) -> bool:
+        """Return whether ``POD.SERVICE`` can be the name of a pod behind a headless Service."""
+        if (namespace, pod) not in self._pods:
+            return False
+        return self._objects.services is None or (namespace, service) in self._services

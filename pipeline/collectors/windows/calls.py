@@ -1,0 +1,423 @@
+"""Reads who calls whom in each window, and how long the calls take.
+
+A call excuses a slowdown, so it matters who reports it. The *witnesses* of a series are the namespaces for which it
+speaks. A call is *confirmed* if the namespaces of both workloads are witnesses. It is ignored unless the caller's is.
+"""
+
+import re
+from collections import defaultdict
+from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
+from functools import cached_property, partial, reduce
+from typing import Final, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from pipeline.call_sources import LINKERD_INBOUND, NOT_DENIED, CallSource, Reporter
+from pipeline.collectors.node_usage import strip_port
+from pipeline.collectors.windows.addresses import AddressBook, parse_host, qualify_host
+from pipeline.collectors.windows.counters import (
+    Aggregation,
+    Floats,
+    Grid,
+    WindowReader,
+    WindowValues,
+    add_observed,
+    read_concurrently,
+    read_in_parts,
+    to_datetime,
+)
+from pipeline.collectors.windows.latency import TARGET_LABELS
+from pipeline.collectors.windows.pod_history import MARGIN_S, PROCESS_LABELS, PodHistory, pod_from_labels
+from pipeline.collectors.windows.provenance import ORIGIN_LABELS
+from pipeline.collectors.windows.survey import (
+    IDENTITY_LABELS,
+    QueryOptions,
+    Survey,
+    find_floods,
+    list_largest,
+    skip_if_refused,
+)
+from pipeline.collectors.workloads import ClusterObjects, PodName
+from pipeline.objects.workloads import is_valid_name
+from pipeline.promql import Counter, join_labels, join_matchers, match_any, quote_label, quote_string
+from pipeline.records import Labels
+from pipeline.schemas import CALLS, TIME
+from pipeline.source_interfaces import MetricsSource
+from pipeline.workload_names import WorkloadName
+
+#: Each caller keeps this many workloads and backends: those in which it spent the most time.
+MAX_WORKLOADS: Final = 100
+MAX_BACKENDS: Final = 20
+#: Of a pod with more series of one metric, only a few addresses are read. Each may have a tenth of that number.
+_MAX_SERIES_PER_POD: Final = 2000
+#: Only such a label value is repeated in a query, where it could be logged. It cannot hold a password.
+_PLAIN_VALUE: Final = re.compile(r"[\w.-]{0,253}(:\d{1,5})?", re.ASCII)
+
+_POD_LABELS: Final = (*IDENTITY_LABELS, *PROCESS_LABELS, *ORIGIN_LABELS)
+_LINKERD_OWNERS: Final = ("deployment", "statefulset", "daemonset", "cronjob")
+#: The labels with which a reporter names the two ends of a call, in addition to its pod and the address.
+_END_LABELS: Final = {
+    Reporter.CLIENT: (),
+    Reporter.ISTIO: (
+        "reporter",
+        "source_workload",
+        "source_workload_namespace",
+        "destination_workload",
+        "destination_workload_namespace",
+    ),
+    Reporter.LINKERD: (
+        "dst_namespace",
+        "dst_service",
+        *_LINKERD_OWNERS,
+        *(f"dst_{kind}" for kind in _LINKERD_OWNERS),
+    ),
+}
+
+_BOUNDED_NOTE: Final = "Some workloads call very many addresses. Only those that took the most time were kept."
+_ONE_SIDED_NOTE: Final = (
+    "Some calls between namespaces are reported by only one side. Among these workloads, a busy callee can look like"
+    " an aggressor."
+)
+
+
+class _Call(NamedTuple):
+    """A workload, the namespace of its pods, and the workload or backend that it calls."""
+
+    caller: str
+    namespace: str
+    callee: str
+
+    @property
+    def is_to_backend(self) -> bool:
+        return "/" not in self.callee
+
+
+class _Viewpoint(NamedTuple):
+    """One way to measure all calls from a caller to a callee. Its `rank` orders several, the best first."""
+
+    lacks_durations: bool
+    is_at_callee: bool
+    is_relayed: bool
+    is_mesh: bool
+    metric: str
+    reporter: str
+
+    @property
+    def rank(self) -> tuple[bool, ...]:
+        return self.lacks_durations, self.is_at_callee, self.is_relayed, self.is_mesh
+
+
+class _Reading(NamedTuple):
+    """The calls to one address according to one scrape `target` of one `pod`.
+
+    `totals` holds their number and their seconds, shape (2, n_windows).
+    """
+
+    call: _Call
+    address: str
+    witnesses: Collection[str]
+    viewpoint: _Viewpoint
+    pod: Hashable
+    target: tuple[str, ...]
+    totals: Floats
+
+
+class CallReader:
+    """Reads the calls of one period. `running` holds the pods of the whole cluster that have usage.
+
+    Limitations are added to the notes of `history`.
+    """
+
+    def __init__(
+        self,
+        source: MetricsSource,
+        grid: Grid,
+        options: QueryOptions,
+        history: PodHistory,
+        running: Collection[PodName],
+        objects: ClusterObjects,
+    ) -> None:
+        self._source = source
+        self._grid = grid
+        self._options = options
+        self._history = history
+        self._workloads = {pod: history.find_workload(pod) for pod in running}
+        self._addresses = AddressBook(history.workloads.values(), self._workloads, objects)
+        self._namespaces = defaultdict[str, list[str]](list)
+        for namespace, name in running:
+            self._namespaces[name].append(namespace)
+        self._notes = history.notes
+
+    def read(self, survey: Survey) -> pa.Table:
+        """Return the rows of `CALLS`. Raises `SourceError` if a query fails, unless the server only rejects it."""
+        readings = defaultdict[_Call, list[_Reading]](list)
+        for metric, interval_s in survey.calls.items():
+            with skip_if_refused(metric.metric, self._notes, too_large=True):
+                for reading in self._read_metric(metric, interval_s):
+                    readings[reading.call].append(reading)
+
+        # The mesh knows which workloads answered for a Service that a client library knows only by its host.
+        resolved_by_mesh = {
+            call._replace(callee=qualify_host(reading.address, call.namespace))
+            for call, of_call in readings.items()
+            for reading in of_call
+            if reading.address and not call.is_to_backend and reading.viewpoint.is_mesh
+        }
+        totals = {}
+        confirmed = set()
+        for call, of_call in readings.items():
+            witnesses = {namespace for reading in of_call for namespace in reading.witnesses}
+            if call.namespace in witnesses and call not in resolved_by_mesh:
+                totals[call] = _count_once(of_call)
+            if call.is_to_backend:
+                continue
+            if self._is_confirmed(call, witnesses):
+                confirmed.add(call)
+            else:
+                self._notes.add(_ONE_SIDED_NOTE)
+        tables = [
+            _build_rows(self._grid, call, _choose_address(readings[call]), totals[call], call in confirmed)
+            for call in self._keep_largest(totals)
+        ]
+        return pa.concat_tables([CALLS.empty_table(), *tables])
+
+    def _is_confirmed(self, call: _Call, witnesses: Collection[str]) -> bool:
+        if call.namespace not in witnesses:
+            return False
+        callee_namespace = WorkloadName.parse(call.callee).namespace
+        return callee_namespace in witnesses or (call.namespace, call.callee) in self._linkerd_clients
+
+    @cached_property
+    def _linkerd_clients(self) -> set[tuple[str, str]]:
+        """Each namespace with the workloads whose inbound proxies report calls from it."""
+        inbound = join_matchers('direction!="outbound",client_id!=""', NOT_DENIED)
+        clients = set()
+        for labels, _ in self._history.read_last_values(LINKERD_INBOUND, (*IDENTITY_LABELS, "client_id"), inbound):
+            # The proxy knows only the caller's identity, ``ACCOUNT.NAMESPACE.serviceaccount.DOMAIN``.
+            namespace = labels.get("client_id", "").partition(".serviceaccount.")[0].rpartition(".")[2]
+            if pod := self._find_proxy_pod(labels):
+                clients.add((namespace, self._history.find_workload(pod)))
+        return clients
+
+    def _keep_largest(self, totals: dict[_Call, Floats]) -> Iterator[_Call]:
+        """Yield the calls that are within each caller's limits, by their time and then their number."""
+        kept = defaultdict[tuple[str, bool], int](int)
+        for call in sorted(totals, key=lambda call: (*_order_by_size(totals[call]), call)):
+            kept[call.caller, call.is_to_backend] += 1
+            if kept[call.caller, call.is_to_backend] <= (MAX_BACKENDS if call.is_to_backend else MAX_WORKLOADS):
+                yield call
+            else:
+                self._notes.add(_BOUNDED_NOTE)
+
+    def _read_metric(self, metric: CallSource, interval_s: int) -> Iterator[_Reading]:
+        by = (*_POD_LABELS, *TARGET_LABELS, *self._options.replica_labels, *_list_peer_labels(metric))
+        read_totals = partial(self._read_totals, by=_add_dotted(metric, by), interval_s=interval_s)
+        for match in self._split_matchers(metric):
+            counts, *times = read_concurrently(read_totals, metric.build_counters(match))
+            for key, calls in sorted(counts.items()):
+                totals = np.stack([calls, np.full(len(calls), np.nan)])
+                if metric.unit_s is not None and key in times[0]:
+                    totals[1] = np.where(calls == 0, 0.0, times[0][key] * metric.unit_s)
+                    totals[:, ~np.isfinite(totals[1])] = np.nan
+                totals[:, ~np.isfinite(calls)] = np.nan
+                labels = {label.replace(".", "_"): value for label, value in key}
+                interpret = self._interpret_client if metric.reporter is Reporter.CLIENT else self._interpret_proxy
+                for reading in interpret(metric, labels, totals):
+                    if reading.call.caller != reading.call.callee and np.isfinite(reading.totals).any():
+                        yield reading
+
+    def _read_totals(self, counter: Counter, by: tuple[str, ...], interval_s: int) -> WindowValues:
+        """Return the increase in each window. If the server needs shorter periods, only this query is split."""
+        grid = self._grid
+
+        def read(part: Grid) -> tuple[Grid, WindowValues]:
+            return part, WindowReader(self._source, part, interval_s).read_rates([counter], [Aggregation("sum", by)])
+
+        totals: WindowValues = {}
+        for part, rates in read_in_parts([grid], read):
+            first = (part.start - grid.start) // grid.seconds
+            for key, values in rates.items():
+                of_key = totals.setdefault(key, np.full(len(grid), np.nan))
+                of_key[first : first + len(part)] = values * grid.seconds
+        return totals
+
+    def _split_matchers(self, metric: CallSource) -> list[str]:
+        """Return the matchers of each query: one for all ordinary pods, and one for each with too many series."""
+        match = self._options.match
+        count = metric.build_counters(match)[0]
+        sizes = self._query_period(f"count by ({join_labels(_POD_LABELS)}) ({self._over_period(count)})")
+        floods = list_largest(find_floods(sizes, (), self._history.targets, _MAX_SERIES_PER_POD))
+        if floods:
+            self._notes.add(_BOUNDED_NOTE)
+        others = match
+        matchers = []
+        for label, value in floods:
+            of_pod = join_matchers(others, f"{quote_label(label)}={quote_string(value)}")
+            others = join_matchers(others, f"{quote_label(label)}!={quote_string(value)}")
+            if peers := self._match_largest_peers(metric, of_pod):
+                matchers.append(join_matchers(of_pod, peers))
+        return [others, *matchers] if sizes else []
+
+    def _match_largest_peers(self, metric: CallSource, match: str) -> str:
+        """Return matchers for the callees that took the most time among some series, or "" if there are none."""
+        counter = metric.build_counters(match)[-1]
+        names = _add_dotted(metric, _list_peer_labels(metric))
+        by = join_labels(names)
+        increase = f"sum by ({by}) ({counter.function}({self._over_period(counter, 'increase')}))"
+        has_few_series = f"count by ({by}) ({self._over_period(counter)}) <= {_MAX_SERIES_PER_POD // 10}"
+        largest: list[tuple[Labels, float]] = []
+        with skip_if_refused(metric.metric, self._notes, too_large=True):
+            largest = self._query_period(f"topk({MAX_BACKENDS}, {increase} and {has_few_series})")
+        peers = [labels for labels, _ in largest if all(map(_PLAIN_VALUE.fullmatch, labels.values()))]
+        if not peers:
+            return ""
+        return join_matchers(*(match_any(name, {labels.get(name, "") for labels in peers}) for name in names))
+
+    def _over_period(self, counter: Counter, function: str = "last_over_time") -> str:
+        return f"{function}({counter.promql}[{self._grid.end - self._grid.start + 2 * MARGIN_S}s])"
+
+    def _query_period(self, promql: str) -> list[tuple[Labels, float]]:
+        result = self._source.instant(promql, to_datetime(self._grid.end + MARGIN_S))
+        return [(series.labels, float(series.values[-1])) for series in result]
+
+    def _interpret_client(self, metric: CallSource, labels: Labels, totals: Floats) -> Iterator[_Reading]:
+        """Assign a client library's series to its pod, or to the pods that had its address. It speaks for those."""
+        history = self._history
+        host = _find_host(metric, labels)
+        if not host:
+            return
+        named = history.find_reporting_pod(labels, self._namespaces, relayed="exported_job" in labels)
+        if named is None:
+            pods = history.find_pods_by_address(labels, self._workloads, self._grid)
+        else:
+            pods = {named: np.ones(len(self._grid), bool)} if named in self._workloads else {}
+        for pod, windows in pods.items():
+            trust = history.targets.judge(labels, pod)
+            if trust == "forged":
+                continue
+            is_own = trust == "own" or (named is None and history.targets.is_scraped(labels))
+            call = _Call(self._workloads[pod], pod[0], self._addresses.resolve(host, pod[0]))
+            viewpoint = _Viewpoint(bool(np.isnan(totals[1]).all()), False, not is_own, False, metric.metric, "")
+            of_pod = np.where(windows, totals, np.nan)
+            yield _Reading(call, host, {pod[0]}, viewpoint, pod, self._identify_target(labels), of_pod)
+
+    def _interpret_proxy(self, metric: CallSource, labels: Labels, totals: Floats) -> Iterator[_Reading]:
+        """Read both ends from the labels of a mesh. The series speaks for the side from which it was scraped."""
+        host = _find_host(metric, labels)
+        if metric.reporter is Reporter.ISTIO:
+            namespace, caller, callee = self._find_istio_ends(labels)
+        else:
+            namespace, caller, callee = self._find_linkerd_ends(labels)
+            if not host and "dst_service" in labels:
+                host = parse_host(f"{labels['dst_service']}.{labels.get('dst_namespace', '')}")
+        if not caller or not (callee or host):
+            return
+        # A host can come from a header of the request, so it is only the caller's word.
+        parties = {namespace, WorkloadName.parse(callee).namespace} if callee else {namespace}
+        if not callee and labels.get("reporter") == "destination":
+            return
+        witnesses = self._history.targets.find_witnesses(labels, parties)
+        if not witnesses:
+            return
+        reporter = labels.get("reporter", "source")
+        is_at_callee = reporter != "source" or namespace not in witnesses
+        viewpoint = _Viewpoint(bool(np.isnan(totals[1]).all()), is_at_callee, False, True, metric.metric, reporter)
+        call = _Call(caller, namespace, callee or self._addresses.resolve(host, namespace))
+        address = host if namespace in witnesses else ""
+        pod = pod_from_labels(labels) or strip_port(labels.get("instance", ""))
+        yield _Reading(call, address, witnesses, viewpoint, pod, self._identify_target(labels), totals)
+
+    def _find_istio_ends(self, labels: Labels) -> tuple[str, str | None, str | None]:
+        """Return the caller's namespace, the caller and the callee."""
+        caller, callee = (
+            self._addresses.find_workload(labels.get(f"{end}_namespace", ""), labels.get(end, ""))
+            for end in ("source_workload", "destination_workload")
+        )
+        return labels.get("source_workload_namespace", ""), caller, callee
+
+    def _find_linkerd_ends(self, labels: Labels) -> tuple[str, str | None, str | None]:
+        """Return the caller's namespace, the caller and the callee."""
+
+        def find(prefix: str) -> str | None:
+            name = next((labels[prefix + kind] for kind in _LINKERD_OWNERS if prefix + kind in labels), "")
+            return self._addresses.find_workload(labels.get(f"{prefix}namespace", ""), name)
+
+        if pod := self._find_proxy_pod(labels):
+            return pod[0], self._history.find_workload(pod), find("dst_")
+        return labels.get("namespace", ""), find(""), find("dst_")
+
+    def _find_proxy_pod(self, labels: Labels) -> PodName | None:
+        pod = pod_from_labels(labels)
+        if pod and all(map(is_valid_name, pod)) and self._history.targets.judge(labels, pod) != "forged":
+            return pod
+        return None
+
+    def _identify_target(self, labels: Labels) -> tuple[str, ...]:
+        return tuple(labels.get(name, "") for name in (*TARGET_LABELS, *self._options.replica_labels))
+
+
+def _list_peer_labels(metric: CallSource) -> tuple[str, ...]:
+    return *metric.address_labels, *_END_LABELS[metric.reporter]
+
+
+def _add_dotted(metric: CallSource, labels: Sequence[str]) -> tuple[str, ...]:
+    """A server that keeps the dots in the name of a metric also keeps them in OpenTelemetry's labels."""
+    if "." not in metric.metric:
+        return tuple(labels)
+    attributes = [label for label in labels if label in metric.address_labels or label.startswith("k8s_")]
+    return *labels, *(label.replace("_", ".") for label in attributes)
+
+
+def _find_host(metric: CallSource, labels: Labels) -> str:
+    return parse_host(next(filter(None, map(labels.get, metric.address_labels)), ""))
+
+
+def _order_by_size(totals: Floats) -> tuple[float, float]:
+    """Return a key that sorts the most time first, and then the most calls."""
+    calls, seconds = np.nansum(totals, axis=1)
+    return -seconds, -calls
+
+
+def _count_once(readings: Iterable[_Reading]) -> Floats:
+    """Add up the pods. A second scrape of a pod, or a second viewpoint, only fills the gaps of the first."""
+    grouped: dict[_Viewpoint, dict[Hashable, dict[tuple[str, ...], Floats]]] = {}
+    for reading in readings:
+        by_target = grouped.setdefault(reading.viewpoint, {}).setdefault(reading.pod, {})
+        earlier = by_target.get(reading.target)
+        by_target[reading.target] = reading.totals if earlier is None else add_observed(earlier, reading.totals)
+    totals = {}
+    for viewpoint, by_pod in grouped.items():
+        pods = (reduce(_fill_gaps, sorted(by_target.values(), key=_order_by_size)) for by_target in by_pod.values())
+        totals[viewpoint] = reduce(add_observed, pods)
+    best_first = sorted(totals, key=lambda viewpoint: (viewpoint.rank, _order_by_size(totals[viewpoint])))
+    return reduce(_fill_gaps, map(totals.__getitem__, best_first))
+
+
+def _fill_gaps(first: Floats, second: Floats) -> Floats:
+    """Use the second totals where the first are missing, or where only the second have timed any call."""
+    is_gap = np.isnan(first[0]) | ((first[0] == 0) & (second[1] > 0))
+    return np.where(is_gap, second, first)
+
+
+def _choose_address(readings: Iterable[_Reading]) -> str:
+    """Return the address that the best viewpoint has used most."""
+    addressed = [reading for reading in readings if reading.address]
+    addressed.sort(key=lambda reading: (reading.viewpoint.rank, _order_by_size(reading.totals), reading.address))
+    return addressed[0].address if addressed else ""
+
+
+def _build_rows(grid: Grid, call: _Call, address: str, totals: Floats, is_confirmed: bool) -> pa.Table:
+    windows = np.flatnonzero(np.isfinite(totals[0]))
+    calls, seconds = totals[:, windows]
+    columns = {
+        "time": pa.array((grid.start + windows.astype(np.int64) * grid.seconds) * 1_000_000, TIME),
+        "seconds": pa.repeat(float(grid.seconds), len(windows)),
+        "caller": pa.repeat(call.caller, len(windows)),
+        "callee": pa.repeat(call.callee, len(windows)),
+        "address": pa.repeat(address, len(windows)),
+        "calls": pa.array(calls),
+        "duration_s": pa.array(seconds, mask=~np.isfinite(seconds)),
+        "is_confirmed": pa.repeat(is_confirmed, len(windows)),
+    }
+    return pa.table(columns, schema=CALLS)
