@@ -18,7 +18,7 @@ DUCKDB_COLUMNS = ("view", "rows")
 
 _Since = Annotated[
     str | None,
-    typer.Option("--since", metavar="TIME", help="omit older windows, activations and decisions: RFC 3339, or 24h"),
+    typer.Option("--since", metavar="TIME", help="omit older rows of the views with a time: RFC 3339, or 24h"),
 ]
 
 
@@ -112,8 +112,8 @@ def sql(
 ) -> None:
     """Query the results and the history with SQL.
 
-    The views are findings, incidents, hourly_loss, pairs, profiles, nodes, regions, windows, activations and
-    decisions. The query runs on a copy of them, so it can neither change the store nor delay a scheduled job.
+    The views are findings, incidents, hourly_loss, pairs, profiles, nodes, regions, windows, calls, activations
+    and decisions. The query runs on a copy of them, so it can neither change the store nor delay a scheduled job.
     """
     from featurestore.store.database import Store
     from jobs.history.sql_access import run_query

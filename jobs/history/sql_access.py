@@ -18,7 +18,7 @@ from pipeline.errors import BadInput
 
 
 def run_query(store: Store, query: str, since: datetime | None = None) -> pa.Table:
-    """Run SQL on the views. `since` limits the windows, activations and decisions.
+    """Run SQL on the views. `since` limits the windows, calls, activations and decisions.
 
     Raises:
         BadInput: If there is no store, or the query fails.

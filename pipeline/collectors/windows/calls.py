@@ -7,7 +7,7 @@ speaks. A call is *confirmed* if the namespaces of both workloads are witnesses.
 import re
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
-from functools import cached_property, partial, reduce
+from functools import cached_property, reduce
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -20,6 +20,7 @@ from pipeline.collectors.windows.counters import (
     Aggregation,
     Floats,
     Grid,
+    LabelKey,
     WindowReader,
     WindowValues,
     add_observed,
@@ -96,12 +97,12 @@ class _Call(NamedTuple):
 class _Viewpoint(NamedTuple):
     """One way to measure all calls from a caller to a callee. Its `rank` orders several, the best first."""
 
-    lacks_durations: bool
-    is_at_callee: bool
-    is_relayed: bool
-    is_mesh: bool
     metric: str
-    reporter: str
+    lacks_durations: bool
+    is_at_callee: bool = False
+    is_relayed: bool = False
+    is_mesh: bool = False
+    reporter: str = ""
 
     @property
     def rank(self) -> tuple[bool, ...]:
@@ -211,74 +212,71 @@ class CallReader:
                 self._notes.add(_BOUNDED_NOTE)
 
     def _read_metric(self, metric: CallSource, interval_s: int) -> Iterator[_Reading]:
-        by = (*_POD_LABELS, *TARGET_LABELS, *self._options.replica_labels, *_list_peer_labels(metric))
-        read_totals = partial(self._read_totals, by=_add_dotted(metric, by), interval_s=interval_s)
-        for match in self._split_matchers(metric):
-            counts, *times = read_concurrently(read_totals, metric.build_counters(match))
-            for key, calls in sorted(counts.items()):
-                totals = np.stack([calls, np.full(len(calls), np.nan)])
-                if metric.unit_s is not None and key in times[0]:
-                    totals[1] = np.where(calls == 0, 0.0, times[0][key] * metric.unit_s)
-                    totals[:, ~np.isfinite(totals[1])] = np.nan
-                totals[:, ~np.isfinite(calls)] = np.nan
-                labels = {label.replace(".", "_"): value for label, value in key}
-                interpret = self._interpret_client if metric.reporter is Reporter.CLIENT else self._interpret_proxy
-                for reading in interpret(metric, labels, totals):
-                    if reading.call.caller != reading.call.callee and np.isfinite(reading.totals).any():
-                        yield reading
-
-    def _read_totals(self, counter: Counter, by: tuple[str, ...], interval_s: int) -> WindowValues:
-        """Return the increase in each window. If the server needs shorter periods, only this query is split."""
+        """If the server needs shorter periods, only the queries for this metric are split."""
         grid = self._grid
-
-        def read(part: Grid) -> tuple[Grid, WindowValues]:
-            return part, WindowReader(self._source, part, interval_s).read_rates([counter], [Aggregation("sum", by)])
-
-        totals: WindowValues = {}
-        for part, rates in read_in_parts([grid], read):
+        series = defaultdict[LabelKey, Floats](lambda: np.full((2, len(grid)), np.nan))
+        for part, of_part in read_in_parts([grid], lambda part: (part, self._read_totals(metric, interval_s, part))):
             first = (part.start - grid.start) // grid.seconds
-            for key, values in rates.items():
-                of_key = totals.setdefault(key, np.full(len(grid), np.nan))
-                of_key[first : first + len(part)] = values * grid.seconds
-        return totals
+            for key, totals in of_part.items():
+                series[key][:, first : first + len(part)] = totals
+        interpret = self._interpret_client if metric.reporter is Reporter.CLIENT else self._interpret_proxy
+        for key, totals in sorted(series.items()):
+            labels = {label.replace(".", "_"): value for label, value in key}
+            for reading in interpret(metric, labels, totals):
+                if reading.call.caller != reading.call.callee and np.isfinite(reading.totals).any():
+                    yield reading
 
-    def _split_matchers(self, metric: CallSource) -> list[str]:
+    def _read_totals(self, metric: CallSource, interval_s: int, grid: Grid) -> WindowValues:
+        """Return the calls and their seconds for each scrape of a pod and each callee, shape (2, n_windows)."""
+        by = (*_POD_LABELS, *TARGET_LABELS, *self._options.replica_labels, *_list_peer_labels(metric))
+        sums = [Aggregation("sum", _add_dotted(metric, by))]
+        reader = WindowReader(self._source, grid, interval_s)
+        series: WindowValues = {}
+        for match in self._split_matchers(metric, grid):
+            counters = metric.build_counters(match)
+            counts, *times = read_concurrently(lambda counter: reader.read_rates([counter], sums), counters)
+            for key, rates in counts.items():
+                calls = rates * grid.seconds
+                seconds = np.full(len(grid), np.nan)
+                is_observed = np.isfinite(calls)
+                if metric.unit_s is not None and key in times[0]:
+                    seconds = np.where(calls == 0, 0.0, times[0][key] * grid.seconds * metric.unit_s)
+                    is_observed &= np.isfinite(seconds)
+                series[key] = np.where(is_observed, [calls, seconds], np.nan)
+        return series
+
+    def _split_matchers(self, metric: CallSource, grid: Grid) -> list[str]:
         """Return the matchers of each query: one for all ordinary pods, and one for each with too many series."""
-        match = self._options.match
-        count = metric.build_counters(match)[0]
-        sizes = self._query_period(f"count by ({join_labels(_POD_LABELS)}) ({self._over_period(count)})")
-        floods = list_largest(find_floods(sizes, (), self._history.targets, _MAX_SERIES_PER_POD))
-        if floods:
-            self._notes.add(_BOUNDED_NOTE)
-        others = match
+        others = self._options.match
+        series = _over_period("last_over_time", metric.build_counters(others)[0], grid)
+        sizes = self._query_period(f"count by ({join_labels(_POD_LABELS)}) ({series})", grid)
         matchers = []
-        for label, value in floods:
+        for label, value in list_largest(find_floods(sizes, (), self._history.targets, _MAX_SERIES_PER_POD)):
+            self._notes.add(_BOUNDED_NOTE)
             of_pod = join_matchers(others, f"{quote_label(label)}={quote_string(value)}")
             others = join_matchers(others, f"{quote_label(label)}!={quote_string(value)}")
-            if peers := self._match_largest_peers(metric, of_pod):
+            if peers := self._match_largest_peers(metric, of_pod, grid):
                 matchers.append(join_matchers(of_pod, peers))
         return [others, *matchers] if sizes else []
 
-    def _match_largest_peers(self, metric: CallSource, match: str) -> str:
+    def _match_largest_peers(self, metric: CallSource, match: str, grid: Grid) -> str:
         """Return matchers for the callees that took the most time among some series, or "" if there are none."""
         counter = metric.build_counters(match)[-1]
         names = _add_dotted(metric, _list_peer_labels(metric))
         by = join_labels(names)
-        increase = f"sum by ({by}) ({counter.function}({self._over_period(counter, 'increase')}))"
-        has_few_series = f"count by ({by}) ({self._over_period(counter)}) <= {_MAX_SERIES_PER_POD // 10}"
+        increase = f"sum by ({by}) ({counter.function}({_over_period('increase', counter, grid)}))"
+        size = f"count by ({by}) ({_over_period('last_over_time', counter, grid)})"
+        promql = f"topk({MAX_BACKENDS}, {increase} and {size} <= {_MAX_SERIES_PER_POD // 10})"
         largest: list[tuple[Labels, float]] = []
         with skip_if_refused(metric.metric, self._notes, too_large=True):
-            largest = self._query_period(f"topk({MAX_BACKENDS}, {increase} and {has_few_series})")
+            largest = self._query_period(promql, grid)
         peers = [labels for labels, _ in largest if all(map(_PLAIN_VALUE.fullmatch, labels.values()))]
         if not peers:
             return ""
         return join_matchers(*(match_any(name, {labels.get(name, "") for labels in peers}) for name in names))
 
-    def _over_period(self, counter: Counter, function: str = "last_over_time") -> str:
-        return f"{function}({counter.promql}[{self._grid.end - self._grid.start + 2 * MARGIN_S}s])"
-
-    def _query_period(self, promql: str) -> list[tuple[Labels, float]]:
-        result = self._source.instant(promql, to_datetime(self._grid.end + MARGIN_S))
+    def _query_period(self, promql: str, grid: Grid) -> list[tuple[Labels, float]]:
+        result = self._source.instant(promql, to_datetime(grid.end + MARGIN_S))
         return [(series.labels, float(series.values[-1])) for series in result]
 
     def _interpret_client(self, metric: CallSource, labels: Labels, totals: Floats) -> Iterator[_Reading]:
@@ -298,7 +296,7 @@ class CallReader:
                 continue
             is_own = trust == "own" or (named is None and history.targets.is_scraped(labels))
             call = _Call(self._workloads[pod], pod[0], self._addresses.resolve(host, pod[0]))
-            viewpoint = _Viewpoint(bool(np.isnan(totals[1]).all()), False, not is_own, False, metric.metric, "")
+            viewpoint = _Viewpoint(metric.metric, _lacks_durations(totals), is_relayed=not is_own)
             of_pod = np.where(windows, totals, np.nan)
             yield _Reading(call, host, {pod[0]}, viewpoint, pod, self._identify_target(labels), of_pod)
 
@@ -311,18 +309,16 @@ class CallReader:
             namespace, caller, callee = self._find_linkerd_ends(labels)
             if not host and "dst_service" in labels:
                 host = parse_host(f"{labels['dst_service']}.{labels.get('dst_namespace', '')}")
-        if not caller or not (callee or host):
+        reporter = labels.get("reporter", "source")
+        if not caller or not (callee or (host and reporter != "destination")):
             return
         # A host can come from a header of the request, so it is only the caller's word.
         parties = {namespace, WorkloadName.parse(callee).namespace} if callee else {namespace}
-        if not callee and labels.get("reporter") == "destination":
-            return
         witnesses = self._history.targets.find_witnesses(labels, parties)
         if not witnesses:
             return
-        reporter = labels.get("reporter", "source")
         is_at_callee = reporter != "source" or namespace not in witnesses
-        viewpoint = _Viewpoint(bool(np.isnan(totals[1]).all()), is_at_callee, False, True, metric.metric, reporter)
+        viewpoint = _Viewpoint(metric.metric, _lacks_durations(totals), is_at_callee, is_mesh=True, reporter=reporter)
         call = _Call(caller, namespace, callee or self._addresses.resolve(host, namespace))
         address = host if namespace in witnesses else ""
         pod = pod_from_labels(labels) or strip_port(labels.get("instance", ""))
@@ -357,6 +353,10 @@ class CallReader:
         return tuple(labels.get(name, "") for name in (*TARGET_LABELS, *self._options.replica_labels))
 
 
+def _over_period(function: str, counter: Counter, grid: Grid) -> str:
+    return f"{function}({counter.promql}[{grid.end - grid.start + 2 * MARGIN_S}s])"
+
+
 def _list_peer_labels(metric: CallSource) -> tuple[str, ...]:
     return *metric.address_labels, *_END_LABELS[metric.reporter]
 
@@ -371,6 +371,10 @@ def _add_dotted(metric: CallSource, labels: Sequence[str]) -> tuple[str, ...]:
 
 def _find_host(metric: CallSource, labels: Labels) -> str:
     return parse_host(next(filter(None, map(labels.get, metric.address_labels)), ""))
+
+
+def _lacks_durations(totals: Floats) -> bool:
+    return bool(np.isnan(totals[1]).all())
 
 
 def _order_by_size(totals: Floats) -> tuple[float, float]:
