@@ -17,8 +17,8 @@ from pipeline.formats import (
     count_noun,
     format_duration,
     format_duration_change,
-    join_names,
     format_share,
+    join_names,
     join_workloads,
 )
 from pipeline.times import format_time

@@ -26,13 +26,14 @@ from featurestore.incidents.claims import list_claims, mark_windows
 from featurestore.incidents.loss import tabulate_loss
 from featurestore.incidents.occurrences import select_period, select_victims
 from featurestore.loss.attribution import KnownCause, list_causes
+from featurestore.loss.calls import list_call_claims, list_confirmed
 from featurestore.loss.rollouts import find_slow_revisions
 from featurestore.loss.services import measure_services
 from featurestore.loss.windows import measure_windows
 from featurestore.records.findings import Findings
 from featurestore.records.incidents import Incident
 from featurestore.registry.slices import read_range
-from featurestore.store import loss_queries, queries
+from featurestore.store import loss_queries
 from featurestore.training import window_slices
 from featurestore.training.loss_update import measure_stored_windows
 from featurestore.windows.analysis import WindowAnalysis, analyze_windows, pool_slices
@@ -128,7 +129,8 @@ def _analyze(
         closest = " or ".join(get_close_matches(options.namespaces[0], present, 1, 0))
         raise BadInput(f"--namespace: no pod ran in {options.namespaces[0]} in this period; did you mean {closest}?")
     period = Period(history.since, history.until)
-    calls = store.read(lambda con: queries.read_workload_calls(con, cluster))
+    calls = history.read_calls()
+    related = list_confirmed(calls)
 
     def is_reported(workload: str) -> bool:
         namespace = workload.partition("/")[0]
@@ -145,19 +147,22 @@ def _analyze(
     # The final analysis reuses a preview's stored slices.
     if history.workload or (is_small and not history.is_preliminary):
         windows = history.read_windows(period)
-        marked = mark_windows(windows, claims)
+        marked = mark_windows(windows, claims + list_call_claims(windows, calls))
         with open_local_workers(processes=options.processes) as map_victims:
             progress = start_task("analysing", "regressions")
             analysis = analyze_windows(
-                marked, calls, incidents=history.incidents, progress=progress, map_victims=map_victims
+                marked, related, incidents=history.incidents, progress=progress, map_victims=map_victims
             )
         causes = _list_causes(analysis)
         fitted = [measure_windows(marked, estimates, causes) for estimates in analysis.slices]
     else:
         slices = _fit_slices(history, plan, options.processes, start_task("analysing", "slices"))
-        analysis = pool_slices(list(slices.values()), calls, incidents=history.incidents)
+        analysis = pool_slices(list(slices.values()), related, incidents=history.incidents)
         causes = _list_causes(analysis)
-        fitted = [measure_stored_windows(store, cluster, *part, causes, claims) for part in slices.items()]
+        fitted = []
+        for span, estimates in slices.items():
+            of_slice = store.read(partial(window_slices.read_claims, cluster=cluster, period=span))
+            fitted.append(measure_stored_windows(store, cluster, span, estimates, causes, of_slice))
         windows = history.read_windows(newest)
         notes += limit_notes
     if baseline:
@@ -165,11 +170,11 @@ def _analyze(
 
     pairs = to_frame(analysis.pairs)
     workloads = to_frame(analysis.workload_assessments)
-    revisions = find_slow_revisions(windows, claims, calls)
+    revisions = find_slow_revisions(windows, claims, related)
     reported = _include_incidents(period, incidents, options.since)
     gaps = store.read(lambda con: loss_queries.find_gaps(con, cluster, period))
     loss = pa.concat_tables([tabulate_loss(history.incidents, reported.since), *fitted, gaps]).unify_dictionaries()
-    loss = pa.concat_tables([loss, measure_services(windows, loss, period.since, revisions, pairs)])
+    loss = pa.concat_tables([loss, measure_services(windows, loss, period.since, revisions, pairs, calls)])
     evidence = Evidence(
         pairs=pairs,
         workloads=workloads,
@@ -178,7 +183,7 @@ def _analyze(
         period=reported,
         incidents=history.incidents,
         revisions=revisions,
-        knows_calls=bool(calls),
+        knows_calls=bool(related),
         latency_metrics=history.latency_metrics,
         notes=notes,
     )

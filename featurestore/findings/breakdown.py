@@ -34,7 +34,14 @@ from featurestore.records.impact import IMPACT
 from featurestore.records.incidents import Incident
 from featurestore.records.problems import Problem
 from featurestore.store.timelines import read_requests, read_rollouts
-from pipeline.formats import count_noun, format_change, format_duration, format_duration_change, join_names, join_workloads
+from pipeline.formats import (
+    count_noun,
+    format_change,
+    format_duration,
+    format_duration_change,
+    join_names,
+    join_workloads,
+)
 from pipeline.objects.revisions import Rollout
 from pipeline.records import Period
 from pipeline.times import format_period, format_time, is_past
@@ -358,7 +365,9 @@ def _find_shared_cause(problem: Problem) -> Cause:
 def _describe_related(problem: Problem, workload: str, names: Mapping[str, str]) -> str:
     others = [name for name in problem.victims if name != workload]
     victims = f" Its victims: {join_workloads(others, names, 3)}." if len(others) > 1 else ""
-    return f"Possibly related, because it began and ended at the same times: {problem.title}{victims} {_SETTLING_METRIC}"
+    return (
+        f"Possibly related, because it began and ended at the same times: {problem.title}{victims} {_SETTLING_METRIC}"
+    )
 
 
 def _name_main_cause(findings: Sequence[Finding], latency: RangeLatency, names: Mapping[str, str]) -> str:

@@ -91,5 +91,7 @@ def add_callers_cost(findings: Findings, is_counted: Callable[[str], bool] = lam
     for finding in findings.all_causes:
         own = [each for each in callers.get(finding.id, ()) if is_counted(each.victim)]
         cost = sum(each.latency_cost_s_per_day or 0.0 for each in own) or None
-        causes.append(finding if cost == finding.callers_cost_s_per_day else replace(finding, callers_cost_s_per_day=cost))
+        causes.append(
+            finding if cost == finding.callers_cost_s_per_day else replace(finding, callers_cost_s_per_day=cost)
+        )
     return findings.with_causes(causes)

@@ -84,6 +84,7 @@ def _rename_rows(loss: pa.Table, subjects: dict[Subject, Subject]) -> pa.Table:
     is_inherited = pc.field("cause") == Cause.DEPENDENCY.value
     rows = []
     for row in loss.filter(is_inherited).to_pylist():
-        if subject := subjects.get(Subject(Cause.DEPENDENCY, row["victim"], source=row["origin"])):
+        subject = subjects.get(Subject(Cause.DEPENDENCY, row["victim"], source=row["origin"]))
+        if subject:
             rows.append(row | {"origin": subject.source, "aggressor": ""})
     return pa.concat_tables([loss.filter(~is_inherited), pa.Table.from_pylist(rows, loss.schema)])

@@ -41,11 +41,13 @@ from featurestore.records.finding_parts import (
     ContentionKind,
     CpuUsage,
     Latency,
+    OriginState,
     Reference,
     has_idle_cpus,
 )
 from featurestore.records.findings import (
     CpuLimit,
+    Dependency,
     Findings,
     MemoryLimit,
     NoisyNeighbour,
@@ -81,6 +83,8 @@ _CLEAR_WAIT: Final = 0.2
 _NO_WAIT: Final = 0.03
 #: With a larger share of throttled periods, a pod's pressure may come from its own limit.
 _MAX_THROTTLED: Final = 0.05
+#: A callee lacked a resource if the share of the time for which it was stalled rose by this much.
+_CLEAR_STALL: Final = 0.05
 #: A victim mainly runs more slowly if its CPU time leaves at most this share of the slowdown unexplained.
 _HARDLY_WAITS: Final = 1 / 3
 _USAGE_COLUMNS: Final = dict(zip(RESOURCE_NAMES, HEAVY_USAGE, strict=True))
@@ -178,9 +182,7 @@ class History:
 
     def find_underrequested(self, finding: OvercommittedNode) -> list[str]:
         """Return the workloads that exceeded their CPU requests most, if the node's pods had to wait."""
-        rows = self._rows[self._rows["node"].isin([finding.node])]
-        in_period = [rows["time"].between(*period, "left") for period in finding.periods]
-        rows = rows[np.any(in_period, axis=0)]
+        rows = select_periods(self._rows[self._rows["node"].isin([finding.node])], finding.periods)
         if not (_is_full(rows) or _measure_wait(rows) >= _CLEAR_WAIT):
             return []
         excess = rows["cpu_cores"] - rows["cpu_request_cores"].fillna(0)
@@ -256,11 +258,20 @@ def _select_meanwhile(aggressor: pd.DataFrame, rows: pd.DataFrame) -> pd.DataFra
     return aggressor[_is_among(read_times(aggressor), read_times(rows))]
 
 
+def select_periods(rows: pd.DataFrame, periods: Sequence[tuple[datetime, datetime]]) -> pd.DataFrame:
+    """Return the windows that begin in any of some periods."""
+    times = read_times(rows)[:, None]
+    bounds = np.array([list(map(microseconds.to_micros, period)) for period in periods], np.int64).reshape(-1, 2)
+    return rows[((times >= bounds[:, 0]) & (times < bounds[:, 1])).any(axis=1)]
+
+
 def read_history(findings: Findings, windows: pa.Table) -> History:
-    """Select the windows of the workloads in the findings, and of those on overcommitted nodes."""
+    """Select the windows of the workloads in the findings, their origins, and those on overcommitted nodes."""
+    origins = [each.path[-1] for each in findings.other_causes if isinstance(each, Dependency)]
     crowded = [each.node for each in findings.other_causes if isinstance(each, OvercommittedNode)]
     on_crowded_nodes = windows["workload"].filter(pc.is_in(windows["node"], pa.array(crowded, pa.string())))
-    return History(windows, _list_involved(findings).union(on_crowded_nodes.cast(pa.string()).unique().to_pylist()))
+    crowd = on_crowded_nodes.cast(pa.string()).unique().to_pylist()
+    return History(windows, _list_involved(findings).union(origins, crowd))
 
 
 def _list_involved(findings: Findings) -> set[str]:
@@ -514,7 +525,29 @@ def _measure_other_cause(finding: OtherCause, history: History, incidents: Seque
         return replace(finding, reference=measure_reference(finding, history))
     if isinstance(finding, OwnLoad):
         return replace(finding, origin=_describe_imbalance(add_logarithms(history.rows(finding.victim))))
+    if isinstance(finding, Dependency) and not finding.linked_id:
+        return replace(finding, origin_state=_examine_origin(history.rows(finding.path[-1]), finding.periods))
     return finding
+
+
+def _examine_origin(rows: pd.DataFrame, periods: Sequence[tuple[datetime, datetime]]) -> OriginState:
+    """Compare a callee's windows while its callers waited with its other windows."""
+    slow = select_periods(rows, periods)
+    if slow.empty:
+        return OriginState.UNKNOWN
+
+    def has_risen(column: str) -> bool:
+        return bool(slow[column].mean() > np.nan_to_num(rows[column].drop(slow.index).median()) + _CLEAR_STALL)
+
+    if has_risen("throttled_ratio"):
+        return OriginState.THROTTLED
+    if any(map(has_risen, ("cpu_pressure", "io_pressure", "memory_pressure", "node_steal_ratio"))):
+        return OriginState.SHORT
+    if slow["cpu_pressure"].notna().any():
+        return OriginState.NOT_SHORT
+    if not np.isfinite(_measure_utilisation(slow)):
+        return OriginState.UNKNOWN
+    return OriginState.SHORT if _is_full(slow) else OriginState.NOT_SHORT
 
 
 def _grew_until_kill(rows: pd.DataFrame, kills: Sequence[Disruption]) -> bool:

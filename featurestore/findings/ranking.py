@@ -433,7 +433,9 @@ def _list_service_slowdowns(
 ) -> Iterator[OtherCause]:
     """Yield the causes that do not depend on a node, each with the periods of its loss."""
     measured = [Cause.UNEXPLAINED, Cause.CROWDING]
-    periods = list_periods(loss, [*measured, Cause.CPU_LIMIT, Cause.OWN_LOAD, Cause.SHARED_BACKEND, Cause.SHARED_CAUSE])
+    periods = list_periods(
+        loss, [*measured, Cause.CPU_LIMIT, Cause.OWN_LOAD, Cause.SHARED_BACKEND, Cause.SHARED_CAUSE]
+    )
     findings = [*_list_own_causes(workloads, latency_metrics), *_list_shared_causes(pairs)]
     findings += [RECORDS[subject.cause](victim=subject.victim) for subject in periods if subject.cause in measured]
     for finding in findings:

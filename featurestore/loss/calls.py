@@ -80,6 +80,12 @@ def index_calls(calls: pa.Table) -> dict[str, dict[Call, pa.Table]]:
     return dict(by_caller)
 
 
+def list_confirmed(calls: pa.Table) -> list[tuple[str, str]]:
+    """Return the sorted pairs of a caller and a callee that are confirmed in rows of `pipeline.schemas.CALLS`."""
+    pairs = calls.filter(pc.field("is_confirmed")).group_by(["caller", "callee"]).aggregate([])
+    return sorted((row["caller"], row["callee"]) for row in pairs.to_pylist())
+
+
 def sort_callees_first(workloads: Iterable[str], calls: Mapping[str, Iterable[Call]]) -> list[str]:
     """Sort workloads so that each follows those that it calls. One call of each circle is ignored."""
     graph = {name: sorted(call.callee for call in calls.get(name, ())) for name in sorted(workloads)}

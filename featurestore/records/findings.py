@@ -416,7 +416,7 @@ class Dependency(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.DEPENDENC
 
     Attributes:
         path: The victim, the workloads through which it waited, and the origin. An external backend is a host.
-        origin_id: Identifies the origin and its cause: the ID of the subject of its loss, or of `identify_slow_callee`.
+        origin_id: The ID of the subject of the origin's loss or, without a known cause, of `identify_slow_callee`.
         address: What the caller reported for the first call that leaves the victim's namespace, or "".
         is_confirmed: Whether each call between two namespaces was reported by both.
         linked_id: The ID of the linked finding, or "". The `resource`, `origin` and `incidents` are also its.

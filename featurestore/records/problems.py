@@ -23,7 +23,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
         culprits: The workload that is to blame, if any.
         suspects: The workloads that may be to blame.
         crowd: In a busy cluster, the workloads whose share of the load cost most, the largest first.
-        victims: The workloads that were harmed in the period, the worst first. Callers can have inherited their delay.
+        victims: The workloads that were harmed in the period, the worst first. They include the callers that waited.
         impact: That of its worst victim, or None without a measured slowdown. See `featurestore.records.impact`.
         severity: The highest severity of its unsolved findings or, if all are solved, of those.
         is_background: Whether all its findings are. Only the answers about one workload or finding show it then.

@@ -1,7 +1,7 @@
 """Cut a cluster's windows into slices of whole days, fit those that changed, and store their estimates.
 
-The cuts and the fingerprints depend only on the stored windows and incidents, so late data and an interrupted run
-give the same slices as a fresh fit.
+The cuts and the fingerprints depend only on the stored windows, calls and incidents, so late data and an interrupted
+run give the same slices as a fresh fit.
 A slice has *expired* if retention has deleted some of its windows. It is never fitted again.
 """
 
@@ -12,14 +12,16 @@ from typing import NamedTuple, TypeAlias
 
 import pandas as pd
 import pyarrow as pa
+import pyarrow.compute as pc
 import structlog
 from duckdb import DuckDBPyConnection
 
 from featurestore.incidents.claims import ClaimedTime, list_claims, mark_windows
+from featurestore.loss.calls import list_call_claims
 from featurestore.microseconds import MICROSECOND, to_micros
 from featurestore.registry import slices
 from featurestore.registry.slices import Slice, compute_fingerprint, digest_code, read_range
-from featurestore.store import incident_queries, window_queries
+from featurestore.store import incident_queries, queries, window_queries
 from featurestore.store.database import Store
 from featurestore.windows.analysis import fit_panel
 from featurestore.windows.panel.panel import Panel, build_panel
@@ -102,8 +104,13 @@ def plan_slices(
 
 
 def read_claims(con: DuckDBPyConnection, cluster: str, period: Period) -> list[ClaimedTime]:
-    """Return what the stored incidents claim of a period."""
-    return list_claims(incident_queries.read_incidents(con, cluster, period.since, period.until), period)
+    """Return what the stored incidents and calls claim of a period."""
+    claims = list_claims(incident_queries.read_incidents(con, cluster, period.since, period.until), period)
+    calls = queries.read_calls(con, cluster, period.since, period.until).filter(pc.field("duration_s") > 0)
+    if len(calls):
+        windows = window_queries.read_workloads(con, cluster, period, calls["caller"].unique().to_pylist())
+        claims += list_call_claims(windows, calls)
+    return claims
 
 
 def read_panel(store: Store, cluster: str, part: Slice) -> Panel | None:

@@ -219,7 +219,8 @@ def _update_services(
         first = max(first, since - SlowRevision.COMPARED)
         windows = windows.filter(pc.field("time") >= floor_hour(first - DAY))
     loss = store.read(lambda con: loss_queries.read_loss(con, cluster, first - DAY))
-    rows = measure_services(windows, loss, first, evidence.revisions, evidence.pairs)
+    calls = store.read(lambda con: queries.read_calls(con, cluster, floor_hour(first - DAY), period.until))
+    rows = measure_services(windows, loss, first, evidence.revisions, evidence.pairs, calls)
     store.write(lambda con: loss_queries.replace_loss(con, cluster, SERVICES, Period(first, period.until), rows))
 
 

@@ -6,6 +6,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
 from featurestore.findings.cluster_load import ClusterLoad
+from featurestore.findings.dependencies import group_callers
 from featurestore.records.finding_parts import (
     Action,
     ActionKind,
@@ -15,7 +16,6 @@ from featurestore.records.finding_parts import (
     CpuUsage,
     Severity,
 )
-from featurestore.findings.dependencies import group_callers
 from featurestore.records.findings import Dependency, Finding, Findings, NoisyNeighbour, Subject
 from featurestore.records.incidents import ResourceKind
 from pipeline.formats import format_cores
@@ -100,7 +100,11 @@ class PlanState:
 
     def is_fixed_at_origin(self, finding: Finding) -> bool:
         """Return whether a finding is inherited delay, for which the action against its origin is enough."""
-        return isinstance(finding, Dependency) and bool(finding.linked_id) and not any(map(self.is_foreign, finding.path))
+        return (
+            isinstance(finding, Dependency)
+            and bool(finding.linked_id)
+            and not any(map(self.is_foreign, finding.path))
+        )
 
     def list_with_callers(self, finding: Finding) -> list[Finding]:
         """Return a finding, and the delay that was inherited from it."""
@@ -289,7 +293,8 @@ def importance(finding: Finding) -> float:
 def weigh_delay(finding: Finding) -> float:
     """Return the request time that a finding costs or else its waiting, unless only batch work waits.
 
-    The delay of the victim's callers is added. Findings without any of these come last, in the order of their slowdowns.
+    The delay of the victim's callers is added.
+    Findings without any of these come last, in the order of their slowdowns.
     """
     seconds = lost_seconds(finding)
     if isinstance(finding, NoisyNeighbour) and not seconds and not is_batch(finding.victim):

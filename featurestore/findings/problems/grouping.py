@@ -61,7 +61,9 @@ def join_findings(findings: Findings, incidents: Iterable[Incident]) -> Findings
 
 
 def _join_origin(finding: OtherCause, by_id: Mapping[str, Finding], others: Sequence[Finding]) -> OtherCause:
-    if isinstance(finding, Dependency) and (origin := by_id.get(finding.linked_id) or _find_slowdown(finding, others)):
+    if isinstance(finding, Dependency) and (
+        origin := by_id.get(finding.linked_id) or _find_slowdown(finding, others)
+    ):
         return replace(finding, part_of=origin.problem_id, is_consequence=origin.is_consequence)
     return finding
 
@@ -69,12 +71,18 @@ def _join_origin(finding: OtherCause, by_id: Mapping[str, Finding], others: Sequ
 def _find_slowdown(finding: Dependency, others: Iterable[Finding]) -> Finding | None:
     """Return the listed finding that says that the origin was slow at the same times, but not why."""
     minutes = _list_minutes(finding.periods)
-    for other in others:
-        is_slowdown = other.cause in (Cause.UNEXPLAINED, Cause.SHARED_BACKEND) and not other.is_background
-        if is_slowdown and other.victim == finding.path[-1]:
-            if len(minutes & _list_minutes(_list_periods(other, None))) > _TOGETHER * len(minutes):
-                return other
+    of_origin = (each for each in others if each.victim == finding.path[-1] and not each.is_background)
+    for other in (each for each in of_origin if each.cause in (Cause.UNEXPLAINED, Cause.SHARED_BACKEND)):
+        if len(minutes & _list_minutes(_list_periods(other, None))) > _TOGETHER * len(minutes):
+            return other
     return None
+
+
+def _leads_problem(finding: Finding, findings: Findings) -> bool:
+    """Return False for inherited delay that joins the problem of its origin."""
+    return not isinstance(finding, Dependency) or not (
+        finding.linked_id or _find_slowdown(finding, findings.other_causes)
+    )
 
 
 class _Causes:
@@ -90,11 +98,8 @@ class _Causes:
                 continue
             if finding.cause is not Cause.UNKNOWN and CAUSES[finding.cause].alerts:
                 self._shortages[problem].update({name: by_id[name] for name in finding.incidents if name in by_id})
-            elif isinstance(finding, CpuLimit | SlowRollout):
+            elif isinstance(finding, CpuLimit | SlowRollout | Dependency) and _leads_problem(finding, findings):
                 self._slowdowns[problem] += finding.periods
-            elif isinstance(finding, Dependency) and not finding.linked_id:
-                if _find_slowdown(finding, findings.other_causes) is None:
-                    self._slowdowns[problem] += finding.periods
 
     def explain(self, finding: Finding, periods: _Periods) -> str:
         """Return the problem of which a finding may be a consequence, or ""."""
@@ -105,7 +110,9 @@ class _Causes:
             # A long shortage can do its harm in a small part of its time.
             return self.find_coinciding(slow, LASTING.total_seconds(), only_shortages=finding.cause is Cause.UNKNOWN)
         for problem, shortages in self._shortages.items():
-            if happens_only_during(slow, _to_periods(each for each in shortages.values() if _can_explain(each, finding))):
+            if happens_only_during(
+                slow, _to_periods(each for each in shortages.values() if _can_explain(each, finding))
+            ):
                 return problem
         return ""
 
@@ -153,7 +160,9 @@ def _find_continuation(finding: Finding, findings: Findings) -> str:
         if other.cause is Cause.OWN_LOAD and other.victim == finding.victim and not other.is_background:
             starts = [start for start, _ in _list_periods(other, findings.since)]
             is_larger = (other.request_s or 0.0) > (finding.request_s or 0.0)
-            if is_larger and all(any(abs(start - end).total_seconds() <= MARGIN_S for start in starts) for _, end in spells):
+            if is_larger and all(
+                any(abs(start - end).total_seconds() <= MARGIN_S for start in starts) for _, end in spells
+            ):
                 return other.problem_subject.id
     return ""
 

@@ -9,7 +9,15 @@ from featurestore.findings.harm import find_main_origin
 from featurestore.findings.ranking import RESOURCE_NAMES
 from featurestore.records.causes import CAUSES, Cause
 from featurestore.records.finding_parts import ContentionKind, Harm, OriginState
-from featurestore.records.findings import BUSY_CLUSTER, Dependency, Finding, NodeFinding, NoisyNeighbour, OwnCause, SlowRollout
+from featurestore.records.findings import (
+    BUSY_CLUSTER,
+    Dependency,
+    Finding,
+    NodeFinding,
+    NoisyNeighbour,
+    OwnCause,
+    SlowRollout,
+)
 from featurestore.records.hourly_loss import EVENTS
 from featurestore.records.impact import IMPACT
 from featurestore.records.incidents import SharedResource
