@@ -78,7 +78,9 @@ LOSS_NAMES: Final = {
 #: A range was slower if its mean latency is this much above the usual one.
 _MIN_SLOWDOWN: Final = 0.1
 #: The usual latency is the median of the means of such blocks, so that an earlier incident does not raise it.
+#: A short history has shorter blocks, so that there are this many.
 _BLOCK_S: Final = 600
+_MIN_BLOCKS: Final = 12
 #: The latency stepped up at a rollout if nine tenths of the later windows were this much slower than those before.
 _MIN_STEP: Final = 0.3
 _BEFORE_STEP_S: Final = 1800
@@ -172,7 +174,8 @@ def read_range_latency(
 
     before = rows[rows["end_s"] <= min(changes_s)]
     if len(before):
-        blocks = before.groupby(before["start_s"] // _BLOCK_S).sum()
+        block_s = min(_BLOCK_S, (before["end_s"].max() - before["start_s"].min()) / _MIN_BLOCKS)
+        blocks = before.groupby(before["start_s"] // block_s).sum()
         usual_s = (blocks["latency_s"] / blocks["requests"]).median()
     else:
         means_s = inside["latency_s"] / inside["requests"]
@@ -239,7 +242,9 @@ def explain_range(findings: Findings, latency: RangeLatency, loss: pa.Table, tra
     hours = Period(min(period.since, latency.measured.since), period.until)
     rated = add_harm(findings.with_causes(own), to_loss_table(rows), hours)
     steady = {each.id for each in own if is_only_estimated(each)}
+    in_list = {each.id: each for each in own}
     harmful = [each for each in rated.all_causes if each.harm.has_loss or each.id in steady]
+    harmful = [_limit_rating(each, in_list[each.id]) for each in harmful]
     listed = [each for each in findings.problems if each.id in {finding.problem_id for finding in harmful}]
     answer = replace(
         rated.with_causes([_rewind_state(each, period.until) for each in harmful]),
@@ -260,6 +265,16 @@ def explain_range(findings: Findings, latency: RangeLatency, loss: pa.Table, tra
     answer = replace(answer, problems=problems)
     notes = [*latency.notes, *_list_limits(rows, latency, trained)]
     return replace(answer, breakdown=_build_breakdown(answer, findings, latency, names, notes))
+
+
+def _limit_rating(finding: Finding, in_list: Finding) -> Finding:
+    """Rate a finding no worse than the list does. A range of a few minutes would otherwise count as a whole hour."""
+    return replace(
+        finding,
+        severity=min(finding.severity, in_list.severity, key=lambda severity: severity.level),
+        impact=finding.impact and min(finding.impact, in_list.impact or finding.impact),
+        is_background=finding.is_background or in_list.is_background,
+    )
 
 
 def _cut_loss(loss: pa.Table, incidents: Sequence[Incident], latency: RangeLatency) -> pd.DataFrame:
@@ -363,11 +378,11 @@ def _find_shared_cause(problem: Problem) -> Cause:
 
 
 def _describe_related(problem: Problem, workload: str, names: Mapping[str, str]) -> str:
+    event = problem.title
     others = [name for name in problem.victims if name != workload]
-    victims = f" Its victims: {join_workloads(others, names, 3)}." if len(others) > 1 else ""
-    return (
-        f"Possibly related, because it began and ended at the same times: {problem.title}{victims} {_SETTLING_METRIC}"
-    )
+    if problem.culprits and others:
+        event = f"{names[problem.culprits[0]]} harmed {join_workloads(others, names, 3)}."
+    return f"Possibly related, because it began and ended at the same times: {event} {_SETTLING_METRIC}"
 
 
 def _name_main_cause(findings: Sequence[Finding], latency: RangeLatency, names: Mapping[str, str]) -> str:

@@ -51,7 +51,7 @@ def link_dependencies(findings: Findings) -> Findings:
 
     A call that only the caller reports makes nobody a culprit, so it is not linked to background.
     """
-    origins = {identify_loss(finding).id: finding for finding in findings.all_causes}
+    origins = {identify_loss(finding).id: finding for finding in findings.all_causes if not finding.is_withdrawn}
     causes = []
     for finding in findings.all_causes:
         origin = origins.get(finding.origin_id) if isinstance(finding, Dependency) else None

@@ -34,6 +34,7 @@ from featurestore.arrow_conversion import (
 )
 from featurestore.findings.fixes import MeasuredValue
 from featurestore.findings.ranking import RESOURCE_NAMES
+from featurestore.numeric.coincidence import MARGIN_S
 from featurestore.numeric.quantiles import sample_quantiles
 from featurestore.records.finding_parts import (
     Circumstances,
@@ -64,6 +65,7 @@ from featurestore.store.workload_peaks import measure_peaks
 from featurestore.windows.panel.panel import HEAVY_USAGE, is_plausible_latency
 from featurestore.windows.panel.signals import MIN_CPU_CORES
 from pipeline.formats import format_change, format_share
+from pipeline.objects.revisions import list_rollouts
 from pipeline.objects.workloads import is_batch
 from pipeline.schemas import MAX_RATIO, WINDOW_MEASUREMENTS, WINDOWS
 
@@ -525,7 +527,7 @@ def _measure_other_cause(finding: OtherCause, history: History, incidents: Seque
         return replace(finding, reference=measure_reference(finding, history))
     if isinstance(finding, OwnLoad):
         return replace(finding, origin=_describe_imbalance(add_logarithms(history.rows(finding.victim))))
-    if isinstance(finding, Dependency) and not finding.linked_id:
+    if isinstance(finding, Dependency):
         return replace(finding, origin_state=_examine_origin(history.rows(finding.path[-1]), finding.periods))
     return finding
 
@@ -539,6 +541,11 @@ def _examine_origin(rows: pd.DataFrame, periods: Sequence[tuple[datetime, dateti
     def has_risen(column: str) -> bool:
         return bool(slow[column].mean() > np.nan_to_num(rows[column].drop(slow.index).median()) + _CLEAR_STALL)
 
+    start_s = pd.Series(read_times(rows) / 1e6, rows.index)
+    lives = start_s.groupby(rows["pod"]).agg(["min", "max"]).itertuples(name=None)
+    slow_since_s = start_s[slow.index].min()
+    if any(abs(rollout.start_s - slow_since_s) <= MARGIN_S for rollout in list_rollouts(lives)):
+        return OriginState.ROLLED_OUT
     if has_risen("throttled_ratio"):
         return OriginState.THROTTLED
     if any(map(has_risen, ("cpu_pressure", "io_pressure", "memory_pressure", "node_steal_ratio"))):

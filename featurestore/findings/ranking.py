@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame, to_records
-from featurestore.findings.dependencies import link_dependencies, list_dependencies
+from featurestore.findings.dependencies import list_dependencies
 from featurestore.findings.harm import add_harm, weigh_harm
 from featurestore.findings.loss_rows import identify_loss, list_periods
 from featurestore.incidents.occurrences import drop_repeated_plots, select_period, select_victims
@@ -195,7 +195,7 @@ def build_findings(
     ).with_causes([by_subject[subject] for subject in sorted(by_subject)])
     if evidence.period is not None:
         findings = add_harm(findings, loss, evidence.period)
-    return rank_findings(link_dependencies(findings))
+    return rank_findings(findings)
 
 
 def rank_findings(findings: Findings) -> Findings:

@@ -27,6 +27,8 @@ from pipeline.workload_names import WorkloadName
 
 #: A caller can measure this multiple of the delay that its callee measures, because requests also queue in front.
 _QUEUEING: Final = 2.0
+#: No request waits for calls that usually take this many times as long as it, both one by one and in total.
+_LONG_POLL: Final = 1.5
 #: Without durations, a slow period of the caller and one of the callee must share this much of their time.
 _MIN_AGREEMENT: Final = 0.7
 #: The windows of a caller are no evidence about its neighbours while it waits for a callee.
@@ -125,16 +127,18 @@ class Callee:
         return self._traffic.requests > 0
 
     def measure_loss(self, duration_s: Floats) -> Floats:
-        """Return the most request time that each origin can have cost calls of a total duration."""
+        """Return the request time that each origin can have cost calls of a total duration."""
         stalled_s = self._waits_s.toarray() * self._traffic.scale_waiting(duration_s)
-        return np.asarray(_QUEUEING * np.maximum(self._delays_s.toarray(), stalled_s))
+        return np.asarray(np.maximum(self._delays_s.toarray(), stalled_s))
 
     def explain(self, rise_s: Floats, duration_s: Floats) -> dict[Origin, Floats]:
-        """Divide a caller's rise among the origins, as far as their loss can explain it."""
-        limits_s = extend_by_window(self._traffic.clock, self.measure_loss(duration_s))
-        total_s = limits_s.sum(axis=0)
-        share = np.minimum(rise_s / np.where(total_s > 0, total_s, np.inf), 1.0)
-        return dict(zip(self._origins, limits_s * share, strict=True))
+        """Divide a caller's rise among the origins. If their loss is much smaller, each gets only its own."""
+        lost_s = self.measure_loss(duration_s)
+        nearby_s = extend_by_window(self._traffic.clock, lost_s)
+        total_s = nearby_s.sum(axis=0)
+        shares = nearby_s / np.where(total_s > 0, total_s, np.inf)
+        parts_s = np.where(_QUEUEING * total_s >= rise_s, shares * rise_s, lost_s)
+        return dict(zip(self._origins, parts_s, strict=True))
 
 
 def extend_by_window(clock: Clock, values: Floats) -> Floats:
@@ -165,17 +169,19 @@ class CallTimes:
         self.duration_s = clock.sum(shares, np.where(is_measured, durations_s, 0.0))
         self.rise_s = np.zeros(clock.count)
         if self.duration_s.any():
-            rise_s = self._measure_rise(caller.requests, usual_s)
+            rise_s = self._measure_rise(caller, usual_s)
             self.rise_s = rise_s * self._flag_awaited(rise_s, caller, usual_s)
 
-    def _measure_rise(self, requests: Floats, usual_s: Floats) -> Floats:
+    def _measure_rise(self, caller: Traffic, usual_s: Floats) -> Floats:
         """More calls of the usual duration, as in retries, are not the callee's delay."""
-        usual_call_s = find_usual(self.duration_s, self._count)
-        usual_total_s = requests * find_usual(self.duration_s, requests * (self._count > 0))
+        requests = caller.requests
+        is_calm = (caller.latency_s <= (1 + IMPACT.own_cause) * usual_s) & (self._count > 0)
+        usual_call_s = find_usual(self.duration_s * is_calm, self._count * is_calm)
+        usual_total_s = requests * find_usual(self.duration_s * is_calm, requests * is_calm)
         rise_s = self.duration_s - np.maximum(self._count * usual_call_s, usual_total_s)
-        # No request can wait for calls that are longer than it, one by one and in total.
-        is_long_poll = (usual_call_s * requests > usual_s) & (usual_total_s > usual_s)
-        is_clear = (rise_s >= MIN_SLOWDOWN * usual_s) & (requests > 0) & ~is_long_poll
+        longest_s = _LONG_POLL * requests * find_usual(caller.latency_s, requests)
+        is_long_poll = (usual_call_s * requests > longest_s) & (usual_total_s > longest_s)
+        is_clear = (rise_s >= MIN_SLOWDOWN * usual_s) & (usual_total_s > 0) & ~is_long_poll
         return np.asarray(np.where(is_clear, rise_s, 0.0))
 
     def _flag_awaited(self, rise_s: Floats, caller: Traffic, usual_s: Floats) -> Mask:
@@ -239,7 +245,7 @@ def _flag_coinciding(clock: Clock, left_s: Floats, usual_s: Floats, callee: Call
     clear_s = IMPACT.own_cause * usual_s
     is_slow = (left_s >= clear_s) & (usual_s > 0)
     run, _ = ndimage.label(is_slow)
-    of_callee = clock.list_periods(callee.measure_loss(np.zeros(clock.count)).sum(axis=0) > clear_s)
+    of_callee = clock.list_periods(_QUEUEING * callee.measure_loss(np.zeros(clock.count)).sum(axis=0) > clear_s)
     is_matched = [False]
     for period in clock.list_periods(is_slow).T[:, :, None]:
         is_lasting = np.ptp(period) > 60 * clock.window_minutes

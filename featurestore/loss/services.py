@@ -44,6 +44,8 @@ from pipeline.schemas import MAX_RATIO
 _MAX_EXPLAINED: Final = 0.9
 #: Inherited delay is stored for an hour if it is this share of the usual time of that hour's requests.
 _MIN_INHERITED: Final = 0.005
+#: Inherited delay raises the usual latency that it is measured against, so it is measured again without it.
+_ROUNDS: Final = 2
 #: Requests fail more than usual if their share has doubled and has risen by this much, with this many more failures.
 _MIN_FAILURE_RISE: Final = 0.01
 _MIN_FAILURES: Final = 5
@@ -148,28 +150,18 @@ class _Workload:
         callees: Mapping[str, Callee],
     ) -> None:
         """Find the usual latency, and the part of each cause in the delay that the other sources have left."""
-        explained_s = self._sum_loss("request_s", self._is_known_cause)
-        rollout_s = self._measure_rollouts(revisions, explained_s)
-        undisturbed_s = np.maximum(self._latency_s - explained_s - rollout_s, (1 - _MAX_EXPLAINED) * self._latency_s)
-        usual_s = self._usual_s = self._requests * find_usual(undisturbed_s, self._requests)
+        of_others_s = self._sum_loss("request_s", self._is_known_cause)
+        self._delays[Cause.ROLLOUT] = self._measure_rollouts(revisions, of_others_s)
+        untraced_s = np.zeros(self._clock.count)
+        self._update_usual(of_others_s)
         if not self._requests.any():
             return
+        for _ in range(_ROUNDS if calls else 0):
+            untraced_s = self._inherit(of_others_s, revisions, calls, callees)
+            self._update_usual(of_others_s)
+        usual_s = self._usual_s
+        explained_s = self._sum_explained(of_others_s)
         left_s = np.maximum(self._latency_s - usual_s - explained_s, 0.0)
-
-        offers, in_calls_s = follow_calls(self._traffic, usual_s, left_s, calls, callees)
-        inherited = _limit_delays({origin: each for origin, each in offers.items() if origin.is_known}, left_s)
-        if inherited:
-            explained_s = explained_s + sum(inherited.values())
-            rollout_s = self._measure_rollouts(revisions, explained_s)
-        self._delays[Cause.ROLLOUT] = rollout_s
-        explained_s = explained_s + rollout_s
-        left_s = np.maximum(self._latency_s - usual_s - explained_s, 0.0)
-        unknown = {origin: each for origin, each in offers.items() if not origin.is_known}
-        unknown = _limit_delays(unknown, left_s * self._flag_mostly_left(left_s, explained_s))
-        left_s = np.maximum(left_s - sum(unknown.values()), 0.0)
-        self._inherited = merge_paths(inherited | unknown)
-        explained_s = explained_s + sum(unknown.values())
-        untraced_s = np.maximum(in_calls_s - sum(self._inherited.values()), 0.0)
 
         limits = {} if is_related_busy is None else {Cause.SHARED_CAUSE: left_s * is_related_busy}
         for estimate, cause in _ESTIMATES.items():
@@ -184,8 +176,36 @@ class _Workload:
                 explained_s = explained_s + self._delays[cause]
         self._delays[Cause.UNEXPLAINED] = left_s * self._flag_unexplained(left_s, usual_s)
         own_s = np.maximum(self._latency_s - usual_s - explained_s - untraced_s, 0.0)
-        is_clear = (own_s >= MIN_SLOWDOWN * usual_s) & self._flag_mostly_left(own_s, explained_s + untraced_s)
+        is_clear = (own_s >= MIN_SLOWDOWN * usual_s) & self._flag_further(own_s, explained_s + untraced_s)
         self._unknown_s = own_s * is_clear
+
+    def _sum_explained(self, of_others_s: Floats) -> Floats:
+        return sum(self._inherited.values(), of_others_s + self._delays[Cause.ROLLOUT])
+
+    def _update_usual(self, of_others_s: Floats) -> None:
+        undisturbed_s = self._latency_s - self._sum_explained(of_others_s)
+        undisturbed_s = np.maximum(undisturbed_s, (1 - _MAX_EXPLAINED) * self._latency_s)
+        self._usual_s = self._requests * find_usual(undisturbed_s, self._requests)
+
+    def _inherit(
+        self,
+        of_others_s: Floats,
+        revisions: Sequence[SlowRevision],
+        calls: Mapping[Call, pa.Table],
+        callees: Mapping[str, Callee],
+    ) -> Floats:
+        """Set the inherited delay and that of rollouts. Return the further time that was spent in slow calls."""
+        excess_s = self._latency_s - self._usual_s
+        left_s = np.maximum(excess_s - of_others_s, 0.0)
+        offers, in_calls_s = follow_calls(self._traffic, self._usual_s, left_s, calls, callees)
+        self._inherited = _limit_delays({origin: each for origin, each in offers.items() if origin.is_known}, left_s)
+        self._delays[Cause.ROLLOUT] = self._measure_rollouts(revisions, sum(self._inherited.values(), of_others_s))
+        explained_s = self._sum_explained(of_others_s)
+        left_s = np.maximum(excess_s - explained_s, 0.0)
+        others = {origin: each for origin, each in offers.items() if not origin.is_known}
+        others = _limit_delays(others, left_s * self._flag_further(left_s, explained_s))
+        self._inherited = merge_paths(self._inherited | others)
+        return np.asarray(np.maximum(in_calls_s - sum(self._inherited.values()), 0.0))
 
     def describe(self) -> Iterator[dict[str, Any]]:
         """Yield the columns of `HOURLY_LOSS` for the traffic and for each cause. Times are in epoch seconds."""
@@ -239,9 +259,12 @@ class _Workload:
             "is_confirmed": origin.is_confirmed,
         }
 
-    def _flag_mostly_left(self, left_s: Floats, explained_s: Floats) -> Mask:
-        """Flag the delay that is more than a known cause can leave in its minutes, or just before and after them."""
-        return left_s > extend_by_window(self._clock, explained_s)
+    def _flag_further(self, left_s: Floats, explained_s: Floats) -> Mask:
+        """Flag the delay that is more than an imprecise known cause can leave.
+
+        That is half of what it explains, or all of that just before it begins and after it ends.
+        """
+        return left_s > extend_by_window(self._clock, explained_s) - explained_s / 2
 
     def _sum_loss(self, column: str, is_selected: Mask) -> Floats:
         return self._clock.sum(self._loss_shares, np.where(is_selected, to_floats(self._loss[column]), 0.0))

@@ -27,6 +27,8 @@ class OriginState(StrEnum):
     #: It waited for a CPU or a disk, or its node was nearly full.
     SHORT = "short"
     THROTTLED = "throttled"
+    #: It became slow at a rollout that is not confirmed as the cause.
+    ROLLED_OUT = "rolled_out"
     #: It has no windows, as an external backend.
     UNKNOWN = "unknown"
 

@@ -422,7 +422,7 @@ class Dependency(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.DEPENDENC
         linked_id: The ID of the linked finding, or "". The `resource`, `origin` and `incidents` are also its.
         origin_cause: The cause of that finding, or None.
         culprit: Its aggressor, or "".
-        origin_state: Without a linked finding, what the origin's windows show of those times.
+        origin_state: What the origin's windows show of those times.
     """
 
     path: list[str]

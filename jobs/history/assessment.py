@@ -21,7 +21,7 @@ from featurestore.findings import acceptance, baseline_check, retest
 from featurestore.findings.caller_states import follow_origins
 from featurestore.findings.cluster_load import read_cluster_load
 from featurestore.findings.course import Course, read_courses, read_proof
-from featurestore.findings.dependencies import add_callers_cost, group_callers, list_origins
+from featurestore.findings.dependencies import add_callers_cost, group_callers, link_dependencies, list_origins
 from featurestore.findings.fixes import Retest
 from featurestore.findings.impact import add_impact
 from featurestore.findings.improvement import measure_improvement
@@ -147,6 +147,7 @@ def complete_findings(
     findings, retests = _add_states(findings, evidence, history, cluster, baseline, options.previous)
     if options.previous:
         findings = keep_unsupported(options.previous, findings)
+    findings, retests = _follow_calls(findings, history, baseline or options.previous, retests)
     if baseline:
         findings = replace(findings, baseline=baseline_check.compare_scans(baseline, findings, retests, history))
     services = list(filter(options.is_reported, _read_load_curves(evidence)))
@@ -268,10 +269,19 @@ def _add_states(
         finding = judge_state(measured, course, change, result, "" if is_unprotected else obstacle, published)
         finding = replace(finding, obstacle=obstacle, has_consent=False)
         judged.append(apply_consent(finding) if is_accepted_harm(state, finding) else finding)
-    findings = follow_origins(findings.with_causes(judged), history, earlier_by_id)
+    return findings.with_causes(judged), retests
+
+
+def _follow_calls(
+    findings: Findings, history: History, earlier: Findings | None, retests: dict[str, Retest]
+) -> tuple[Findings, dict[str, Retest]]:
+    """Link inherited delay to its origin, whose state and retest then apply to it."""
+    earlier_by_id = {finding.id: finding for finding in (earlier or Findings()).all_causes}
+    findings = follow_origins(link_dependencies(findings), history, earlier_by_id)
     for origin, callers in group_callers(findings).items():
         if origin in retests:
-            retests |= {each.id: Retest(retests[origin].verdict, retests[origin].reason) for each in callers}
+            retest_of_origin = Retest(retests[origin].verdict, retests[origin].reason)
+            retests = retests | {caller.id: retest_of_origin for caller in callers}
     return findings, retests
 
 

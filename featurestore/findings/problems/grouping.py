@@ -107,8 +107,8 @@ class _Causes:
             return ""
         slow = to_periods(periods)
         if finding.cause is not Cause.OWN_LOAD and not finding.resource:
-            # A long shortage can do its harm in a small part of its time.
-            return self.find_coinciding(slow, LASTING.total_seconds(), only_shortages=finding.cause is Cause.UNKNOWN)
+            during = self._find_shortage(slow)
+            return during if during or finding.cause is Cause.UNKNOWN else self.find_coinciding(slow)
         for problem, shortages in self._shortages.items():
             if happens_only_during(
                 slow, _to_periods(each for each in shortages.values() if _can_explain(each, finding))
@@ -116,24 +116,27 @@ class _Causes:
                 return problem
         return ""
 
-    def find_coinciding(self, slow: Floats, longest_s: float = 0.0, *, only_shortages: bool = False) -> str:
-        """Return the problem that fits some slow periods best, or "". The arguments are those of `coincides`."""
-        active = {
-            problem: _to_periods(filter(_has_starved, shortages.values()))
-            for problem, shortages in self._shortages.items()
-        }
-        if not only_shortages:
-            active |= {problem: to_periods(periods) for problem, periods in self._slowdowns.items()}
-        fitting = [problem for problem, periods in active.items() if coincides(slow, periods, longest_s)]
-        return max(fitting, key=lambda problem: measure_agreement(slow, active[problem]), default="")
+    def _find_shortage(self, slow: Floats) -> str:
+        """A shortage can do its harm in a part of its time, so it may be longer than the slow periods."""
+        starved = self._list_starved()
+        return next((name for name in starved if coincides(slow, starved[name], LASTING.total_seconds())), "")
+
+    def find_coinciding(self, slow: Floats) -> str:
+        """Return the problem that began and ended with some slow periods, or ""."""
+        active = self._list_starved() | {name: to_periods(times) for name, times in self._slowdowns.items()}
+        agreements = {name: measure_agreement(slow, periods) for name, periods in active.items()}
+        fitting = [name for name in active if agreements[name] >= _TOGETHER and coincides(slow, active[name])]
+        return max(fitting, key=agreements.__getitem__, default="")
+
+    def _list_starved(self) -> dict[str, Floats]:
+        return {name: _to_periods(filter(_has_starved, own.values())) for name, own in self._shortages.items()}
 
 
 def find_coinciding_problem(findings: Findings, periods: _Periods) -> Problem | None:
     """Return the listed problem that began and ended with some times in which a service was slow, if any."""
     if not periods:
         return None
-    # The cause may have gone on after the last of those times was measured.
-    name = _Causes(findings, findings.incidents).find_coinciding(to_periods(periods), 2 * MARGIN_S)
+    name = _Causes(findings, findings.incidents).find_coinciding(to_periods(periods))
     return next((problem for problem in findings.problems if problem.id == name), None)
 
 

@@ -44,7 +44,8 @@ from pipeline.workload_names import FOREIGN_WORKLOAD
 WAIT_UNIT: Final = "s per CPU second"
 _ORIGIN_STATES: Final = {
     OriginState.NOT_SHORT: "which was slow although its node was not short",
-    OriginState.SHORT: "which was slow while its node was short",
+    OriginState.SHORT: "which was slow while its node was busy",
+    OriginState.ROLLED_OUT: "which was slow after a rollout that is not confirmed as the cause",
     OriginState.THROTTLED: "which was slow while its CPU limit throttled it",
     OriginState.UNKNOWN: "which answered slowly",
 }
@@ -149,9 +150,10 @@ def describe_consequences(problem: Problem, findings: Sequence[Finding], names: 
     slowed += [pair for pair in pairs if (pair.remote_slowdown or 0.0) >= IMPACT.own_cause]
     hurt = {each.victim for each in consequences if each.incidents}.difference(problem.victims)
     groups = {"suffered": hurt, "slowed down on all nodes": {each.victim for each in slowed}}
+    callers = {each.victim for each in findings if isinstance(each, Dependency) and not each.is_consequence}
     clauses = []
     for verb, group in groups.items():
-        if victims := sorted(group.difference(problem.culprits)):
+        if victims := sorted(group.difference(problem.culprits, callers)):
             clauses.append(f"{join_workloads(victims, names, 3)} {verb}")
     return f"Possible consequence: at the same times, {', and '.join(clauses)}." if clauses else ""
 

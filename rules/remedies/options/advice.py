@@ -82,7 +82,8 @@ _ADVICE: Final = {
 }
 _CALLEE_ADVICE: Final = {
     OriginState.NOT_SHORT: "Look inside {} for locks, slow queries, slow backends or a change at those times.",
-    OriginState.SHORT: "Find what fills the node of {}, and compare its requests with its usage.",
+    OriginState.SHORT: "Find what keeps the node of {} busy, and compare its requests with its usage.",
+    OriginState.ROLLED_OUT: "Check what the last rollout of {} changed.",
     OriginState.THROTTLED: "Review the CPU limit of {}.",
     OriginState.UNKNOWN: "Ask the owner of {} why it answered slowly at those times.",
 }

@@ -1,0 +1,134 @@
+"""Inherited delay. For six hours, each service answers 600 requests a minute, and is slow from 03:00 to 03:30."""
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pytest
+
+from featurestore.arrow_conversion import from_frame, to_frame
+from featurestore.loss.calls import list_call_claims
+from featurestore.loss.services import measure_services
+from featurestore.records.causes import Cause
+from featurestore.records.findings import Subject, identify_slow_callee
+from featurestore.records.hourly_loss import HOUR, to_loss_table
+from pipeline.importers.frames import convert_windows
+from pipeline.schemas import CALLS
+
+FRONT = "shop/deployment/front"
+API = "shop/deployment/api"
+DATABASE = "shop/statefulset/db"
+HOG = "lab/deployment/solver"
+START = datetime(2026, 1, 1, tzinfo=UTC)
+TIMES = pd.date_range(START, periods=360, freq="min")
+SPELL = range(180, 210)
+#: The requests in the spell. A millisecond more for each costs 18 s.
+REQUESTS = 18_000
+
+
+def step(usual: float, slow: float, minutes: Sequence[int] = SPELL) -> np.ndarray:
+    return np.where(np.isin(np.arange(360), minutes), slow, usual)
+
+
+def pod(workload: str, latency_ms: np.ndarray | None = None, **columns: object) -> pd.DataFrame:
+    rows = pd.DataFrame({"time": TIMES, "workload": workload, "pod": workload, "node": workload[-3:], **columns})
+    if latency_ms is None:
+        return rows.assign(cpu_cores=0.5)
+    return rows.assign(requests=600.0, latency_sum_s=0.6 * latency_ms)
+
+
+def call(caller: str, callee: str, each_ms: np.ndarray | float, per_request: np.ndarray | float = 1) -> pd.DataFrame:
+    rows = pd.DataFrame({"time": TIMES, "seconds": 60.0, "caller": caller, "callee": callee, "address": "host"})
+    return rows.assign(calls=600.0 * per_request, duration_s=0.6 * per_request * each_ms, is_confirmed=True)
+
+
+def convert(pods: Sequence[pd.DataFrame], calls: Sequence[pd.DataFrame]) -> tuple[pa.Table, pa.Table]:
+    windows, _ = convert_windows(pd.concat(pods, ignore_index=True))
+    return windows, from_frame(pd.concat(calls, ignore_index=True), CALLS)
+
+
+def inherit(pods: Sequence[pd.DataFrame], calls: Sequence[pd.DataFrame], *known: dict) -> pd.DataFrame:
+    """Return the rows of inherited delay by victim, given the loss that is known in the spell."""
+    windows, call_rows = convert(pods, calls)
+    common = {"hour": START + 3 * HOUR, "last_seen": START + 3.5 * HOUR, "minutes": bytes(30 * [255] + 30 * [0])}
+    common |= {"source": "incidents", "cause": "neighbour", "aggressor": HOG, "resource": "cpu"}
+    loss = to_loss_table(pd.DataFrame([common | row for row in known]))
+    rows = to_frame(measure_services(windows, loss, START, calls=call_rows))
+    return rows[rows["cause"] == "dependency"].set_index("victim")
+
+
+def test_a_chain_leads_to_the_neighbour_of_a_database_without_a_latency() -> None:
+    pods = [pod(FRONT, step(25, 65)), pod(API, step(20, 60)), pod(DATABASE)]
+    calls = [call(FRONT, API, step(21, 61)), call(API, DATABASE, step(10, 50))]
+    rows = inherit(pods, calls, {"victim": DATABASE, "wait_s": 700.0})
+    assert rows["request_s"].to_dict() == pytest.approx({FRONT: 0.04 * REQUESTS, API: 0.04 * REQUESTS})
+    assert rows["path"].to_dict() == {API: DATABASE, FRONT: f"{API} {DATABASE}"}
+    assert set(rows["origin"]) == {Subject(Cause.NEIGHBOUR, DATABASE, HOG).id}
+    # The culprit is charged once, with the delay that only the first caller measured.
+    assert rows["aggressor"].to_dict() == {API: HOG, FRONT: ""}
+
+
+def test_a_little_waiting_does_not_explain_a_lock() -> None:
+    pods = [pod(API, step(20, 60)), pod(DATABASE)]
+    rows = inherit(pods, [call(API, DATABASE, step(10, 50))], {"victim": DATABASE, "wait_s": 9.0})
+    lost_s = rows.set_index("origin")["request_s"]
+    assert lost_s[identify_slow_callee(DATABASE).id] > 0.95 * 0.04 * REQUESTS
+
+
+@pytest.mark.parametrize(
+    ("latency_ms", "each_ms", "per_request", "inherited_ms"),
+    [
+        pytest.param(step(20, 60), step(10, 20), 1, 10, id="at most the rise in the calls"),
+        pytest.param(step(20, 50), step(10, 50), 1, 30, id="at most its own slowdown"),
+        pytest.param(step(20, 60), step(10, 50), 8, 40, id="parallel calls"),
+        pytest.param(step(20, 60), 10, step(1, 5), 0, id="retries at the usual speed"),
+        pytest.param(step(20, 60), step(20_000, 30_000), 0.005, 0, id="long polls"),
+        pytest.param(step(20, 20), step(10, 500), 1, 0, id="nobody waits"),
+        pytest.param(step(20, 60), step(10, 500), 1, 0, id="nobody waits, and the caller is slow too"),
+        pytest.param(step(20, 60), step(10, 50, range(100, 270)), 1, 0, id="nobody waits at other times"),
+    ],
+)
+def test_what_a_caller_inherits_from_a_backend(latency_ms, each_ms, per_request, inherited_ms: float) -> None:
+    rows = inherit([pod(API, latency_ms)], [call(API, "pay.example", each_ms, per_request)])
+    assert rows["request_s"].sum() == pytest.approx(inherited_ms / 1000 * REQUESTS)
+
+
+def test_a_callee_that_measures_no_delay_itself_is_not_accused() -> None:
+    assert inherit([pod(FRONT, step(25, 65)), pod(API, step(20, 20))], [call(FRONT, API, step(21, 61))]).empty
+
+
+@pytest.mark.parametrize(
+    ("columns", "known"),
+    [
+        ({"cpu_pressure": step(0.01, 0.3)}, []),
+        ({"node_busy_ratio": step(0.4, 1.0)}, []),
+        ({}, [{"victim": API, "request_s": 0.03 * REQUESTS}]),
+    ],
+)
+def test_a_starved_caller_does_not_accuse_its_callee(columns: dict, known: list[dict]) -> None:
+    pods = [pod(API, step(20, 60), **columns), pod(DATABASE)]
+    assert inherit(pods, [call(API, DATABASE, step(10, 40))], *known).empty
+
+
+@pytest.mark.parametrize(("known", "expected"), [([], {}), ([{"victim": API, "request_s": 720.0}], {FRONT: API})])
+def test_a_circle_of_calls_accuses_only_a_known_cause(known: list[dict], expected: dict[str, str]) -> None:
+    pods = [pod(FRONT, step(25, 65)), pod(API, step(20, 60))]
+    calls = [call(FRONT, API, step(10, 50)), call(API, FRONT, step(10, 50))]
+    assert inherit(pods, calls, *known)["path"].to_dict() == expected
+
+
+@pytest.mark.parametrize(("minutes", "inherits"), [(SPELL, True), (range(195, 225), False), (range(190, 196), False)])
+def test_without_durations_both_slowdowns_must_begin_and_end_together(minutes: range, inherits: bool) -> None:
+    pods = [pod(API, step(20, 60, minutes)), pod(DATABASE)]
+    rows = inherit(pods, [call(API, DATABASE, np.nan)], {"victim": DATABASE, "wait_s": 700.0})
+    assert rows["request_s"].sum() == pytest.approx(inherits * 0.04 * REQUESTS)
+
+
+@pytest.mark.parametrize(("pressure", "is_claimed"), [(0.01, True), (0.3, False)])
+def test_the_fits_do_not_see_a_caller_that_only_waits(pressure: float, is_claimed: bool) -> None:
+    pods = [pod(API, step(20, 60), cpu_pressure=step(0.01, pressure))]
+    claims = list_call_claims(*convert(pods, [call(API, DATABASE, step(10, 50))]))
+    spell = (API, TIMES[180].timestamp(), TIMES[210].timestamp())
+    assert [(each.workload, each.since, each.until) for each in claims] == is_claimed * [spell]
