@@ -2,10 +2,12 @@
 
 from datetime import timedelta
 
+import pyarrow.parquet as pq
 import pytest
 
-from featurestore.store import queries, upserts
+from featurestore.store import migrations, queries, upserts
 from featurestore.store.database import Store
+from jobs.history.parquet_export import export_parquet
 from pipeline.schemas import CALLS
 from tests.support.stores import NOON, minutes, put, select
 
@@ -79,3 +81,16 @@ def test_the_age_of_old_windows_counts_from_their_import(store):
         return store.write(lambda con: queries.apply_retention(con, now, queries.Retention()))["windows"]
 
     assert (expire(29), expire(31)) == (0, 1)
+
+
+@pytest.mark.slow
+def test_an_upgrade_keeps_the_known_calls_and_exports_them(store, tmp_path, monkeypatch):
+    earlier = tuple(script for script in migrations.load_scripts() if script[0] < 22)
+    with monkeypatch.context() as patch:
+        patch.setattr(migrations, "load_scripts", lambda folder="": earlier)
+        put(store, "windows", window(0, seconds=30.0))
+        store.write(lambda con: con.execute("INSERT INTO workload_calls VALUES ('east', 'a', 'b', ?)", [NOON]))
+    export_parquet(Store(store.path), tmp_path / "export")
+    [exported] = (tmp_path / "export/calls/cluster=east").glob("day=*/*.parquet")
+    [row] = pq.ParquetFile(exported).read().to_pylist()
+    assert list(row.values()) == [NOON - timedelta(seconds=30), 30.0, "a", "b", "", None, None, True]
