@@ -71,6 +71,7 @@ nav:
       - explanation/hourly-loss.md
       - explanation/incidents.md
       - explanation/problems.md
+      - explanation/calls.md
       - explanation/profiles.md
       - explanation/recommendations.md
       - explanation/scheduler-model.md

@@ -27,7 +27,7 @@ def list_dependencies(loss: pa.Table, since: datetime | None) -> Iterator[Depend
     for (victim, origin_id), own in rows.groupby(["victim", "origin"]):
         recent = own[own["last_seen"] > floor_hour(since)] if since else own
         described = own if recent.empty else recent
-        main = described.loc[described["request_s"].idxmax()].to_dict()
+        main = described.iloc[int(described["request_s"].argmax())].to_dict()
         finding = Dependency(
             victim=str(victim),
             path=[str(victim), *main["path"].split()],
@@ -52,7 +52,7 @@ def link_dependencies(findings: Findings) -> Findings:
     A call that only the caller reports makes nobody a culprit, so it is not linked to background.
     """
     origins = {identify_loss(finding).id: finding for finding in findings.all_causes if not finding.is_withdrawn}
-    causes = []
+    causes: list[Finding] = []
     for finding in findings.all_causes:
         origin = origins.get(finding.origin_id) if isinstance(finding, Dependency) else None
         if isinstance(finding, Dependency) and origin and (finding.is_confirmed or not origin.is_background):

@@ -188,7 +188,7 @@ def _describe_missing_data(facts: WindowPairFacts) -> Iterator[str]:
         yield f"{victim} has one replica; a second one on another node would give a direct comparison"
     if _interferes(pair) and victim != aggressor and not facts.knows_calls:
         yield (
-            f"no service mesh metrics show which workloads call each other; if {victim} calls {aggressor}, it may"
+            f"no metrics show which workloads call each other; if {victim} calls {aggressor}, it may"
             " only be waiting for its responses"
         )
 

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import pandas as pd
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from featurestore.array_types import Floats, Mask
 from featurestore.incidents import memory, shortages
@@ -77,10 +78,14 @@ class WindowTimelines:
     """Rows of `pipeline.schemas.WINDOWS` as timelines. Their step is the longest window.
 
     The `overviews` of the nodes show further shortages, during which a node's pods are no reference for others.
+    The `calls`, which are rows of `pipeline.schemas.CALLS`, supply the latency of a pod that shows no harm itself.
     """
 
-    def __init__(self, windows: pa.Table, overviews: Iterable[NodeTimeline] = ()) -> None:
+    def __init__(
+        self, windows: pa.Table, overviews: Iterable[NodeTimeline] = (), calls: pa.Table | None = None
+    ) -> None:
         rows = windows.to_pandas()
+        self._timed_by_callers = set() if calls is None else _fill_from_callers(rows, calls)
         self._step_s = float(rows["seconds"].max())
         epoch_s = windows["time"].cast(pa.int64()).to_numpy() / 1e6
         self._start = float(epoch_s.min(initial=np.inf))
@@ -130,16 +135,41 @@ class WindowTimelines:
         return NodeTimeline(node, self._start, self._step_s, self._n_steps, pods, pod_series, node_series)
 
     def add_other_nodes(self, timeline: NodeTimeline) -> NodeTimeline:
-        """Return a detailed timeline with the latency of its pods' replicas on other nodes."""
+        """Return a detailed timeline with what its pods' replicas and callers on other nodes have measured."""
         coarse = self.build(timeline.node)
         pod_series = dict(timeline.pod_series)
-        for series in (PodSeries.LATENCY_ELSEWHERE, PodSeries.PEER_LATENCY):
+        names = {pod.name for pod in timeline.pods}
+        pods_of = dict.fromkeys((PodSeries.LATENCY_ELSEWHERE, PodSeries.PEER_LATENCY), names)
+        if timed := names & self._timed_by_callers:
+            pods_of |= dict.fromkeys((PodSeries.REQUESTS, PodSeries.REQUEST_TIME), timed)
+        for series, pods in pods_of.items():
             resampled = _resample(coarse[series], coarse, timeline)
             by_pod = {pod.name: values for pod, values in zip(coarse.pods, resampled, strict=True)}
             pod_series[series] = timeline[series].copy()
             for row, pod in enumerate(timeline.pods):
-                pod_series[series][row] = by_pod.get(pod.name, np.nan)
+                if pod.name in pods:
+                    pod_series[series][row] = by_pod.get(pod.name, np.nan)
         return replace(timeline, pod_series=pod_series)
+
+
+def _fill_from_callers(rows: pd.DataFrame, calls: pa.Table) -> set[str]:
+    """Give a workload's only pod the latency of its confirmed calls, if it has neither latency nor pressure.
+
+    Returns:
+        The pods whose windows were changed.
+    """
+    timed = calls.filter(pc.field("is_confirmed") & (pc.field("duration_s") > 0)).to_pandas()
+    if timed.empty:
+        return set()
+    key = ["workload", "time"]
+    sums = timed.rename(columns={"callee": "workload"}).groupby(key)[["calls", "duration_s"]].sum()
+    measured = rows[key].astype({"workload": str}).join(sums, on=key)
+    shows_harm = rows[["requests", "cpu_pressure"]].gt(0).any(axis=1)
+    is_blind = ~rows["workload"].isin(rows.loc[shows_harm, "workload"])
+    is_filled = is_blind & ~rows.duplicated(key, keep=False) & measured["calls"].notna()
+    rows["requests"] = rows["requests"].mask(is_filled, measured["calls"])
+    rows["latency_sum_s"] = rows["latency_sum_s"].mask(is_filled, measured["duration_s"])
+    return set(rows.loc[is_filled, "pod"])
 
 
 def _find_full_cpus(rows: pd.DataFrame) -> Mask:

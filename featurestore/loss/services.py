@@ -241,11 +241,12 @@ class _Workload:
         """Flag the rows of each finding that the other sources have measured."""
         is_harm = to_mask(pc.is_in(self._loss["cause"], pa.array([cause.value for cause in Cause])))
         is_harm &= self._is_known_cause & to_mask(self._loss["last_seen"].is_valid())
-        rows = to_frame(self._loss.select(_KEY))
+        rows = to_frame(self._loss.select([*_KEY, "request_s"]))
         groups: dict[Origin, Mask] = {}
         for key, own in rows[is_harm].groupby(_KEY):
             subject = identify_row(*map(str, key))
-            origin = Origin(subject.id, uncounted="" if self._requests.any() else subject.aggressor)
+            is_counted = self._requests.any() or (rows["request_s"] > 0).any()
+            origin = Origin(subject.id, uncounted="" if is_counted else subject.aggressor)
             groups[origin] = groups.get(origin, False) | rows.index.isin(own.index)
         return groups
 

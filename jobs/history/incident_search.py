@@ -24,7 +24,7 @@ from featurestore.incidents.screening import Urgency, WindowTimelines, find_clue
 from featurestore.incidents.steps import find_runs
 from featurestore.records.hourly_loss import HOUR, RETENTION, floor_hour
 from featurestore.records.incidents import Incident, SharedResource
-from featurestore.store import collected_windows, incident_queries, loss_queries, window_queries
+from featurestore.store import collected_windows, incident_queries, loss_queries, queries, window_queries
 from featurestore.store.database import Store
 from pipeline.collectors.incidents.cluster_series import ClusterSeries
 from pipeline.collectors.incidents.node_details import NodeDetailReader
@@ -220,7 +220,8 @@ def _list_days(period: Period) -> Iterator[Period]:
 def _read_windows(
     store: Store, cluster: str, period: Period, overviews: Iterable[NodeTimeline] = ()
 ) -> WindowTimelines:
-    return WindowTimelines(window_queries.read_windows(store, cluster, period), overviews)
+    calls = store.read(lambda con: queries.read_calls(con, cluster, period.since, period.until))
+    return WindowTimelines(window_queries.read_windows(store, cluster, period), overviews, calls)
 
 
 def save_incidents(con: DuckDBPyConnection, cluster: str, found: Sequence[Incident], period: Period) -> None:

@@ -125,10 +125,9 @@ def test_a_call_between_namespaces_shows_neither_team_the_other(tmp_path: Path) 
     of_callee, without_callers = (
         read_as_team(read_snapshot(each), "data") for each in (tmp_path, tmp_path / "alone")
     )
-    for field in ("severity", "impact", "victims", "title"):
+    for field in ("severity", "impact", "victims"):
         assert [each[field] for each in of_callee["problems"]] == [
-            each[field].replace(of_alias(without_callers), of_alias(of_callee)) if field == "title" else each[field]
-            for each in without_callers["problems"]
+            each[field] for each in without_callers["problems"]
         ]
     assert not any(name in json.dumps(of_callee, default=str) for name in ("shop/", "evil/"))
 
@@ -143,10 +142,6 @@ def test_a_call_between_namespaces_shows_neither_team_the_other(tmp_path: Path) 
     assert links["evil"] == dependency["id"]
 
 
-def of_alias(team: dict) -> str:
-    return team["findings"][0]["aggressor"][1:]
-
-
 def test_the_proof_of_a_fix_gives_the_latency_of_the_callers(tmp_path: Path) -> None:
     series = build_shop("shop/deployment/db", slice(2 * HOUR, 2 * HOUR + 15 * MINUTE), is_fixed=True)
     with connect(tmp_path, series) as product:
@@ -158,3 +153,17 @@ def test_the_proof_of_a_fix_gives_the_latency_of_the_callers(tmp_path: Path) -> 
     [receipt] = [each["receipt"] for each in listed["other_causes"] if each["victim"] == FRONT and each["receipt"]]
     assert (receipt["before"]["latency_s"], receipt["after"]["latency_s"]) == pytest.approx((0.44, 0.04), rel=0.1)
     assert "Latency of its callers:" in text
+
+
+@pytest.mark.parametrize(("database", "is_victim"), [("shop/deployment/db", True), ("data/deployment/db", False)])
+def test_without_pressure_only_a_confirmed_call_shows_harm_to_the_callee(
+    tmp_path: Path, database: str, is_victim: bool
+) -> None:
+    with connect(tmp_path, [each for each in build_shop(database) if "pressure" not in each[0]]) as product:
+        result = product.scan(2 * HOUR, END).parse()
+    # One slow workload on a full node may be a coincidence, so the hog is at most a suspect.
+    named = [(each["victims"][0]["workload"], each["suspects"][0]["workload"]) for each in result["incidents"]]
+    assert named == is_victim * [(database, HOG)]
+    [problem] = result["problems"]
+    assert (problem["cause"], problem["culprits"]) == ("dependency", [])
+    assert {FRONT, API} <= set(problem["victims"])

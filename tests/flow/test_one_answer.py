@@ -127,14 +127,16 @@ def test_scan_and_service_agree_on_why_a_service_was_slow(tmp_path: Path) -> Non
         period = ("--since", to_time(since).isoformat(), "--until", to_time(until).isoformat())
         served = product.run("findings", "--workload", WEB, *period, "-o", "json").parse()
         scanned = product.scan(since, until, "--workload", WEB).parse()
+        scanned_list = product.scan(0, until).parse()
 
     assert scanned["breakdown"]["summary"] == served["breakdown"]["summary"]
     lost_s = served["breakdown"]["lost_s"]
     assert scanned["breakdown"]["lost_s"] == pytest.approx(lost_s, abs=0.05 * sum(lost_s.values()))
-    for answer in (listed, served, scanned):
+    # The service keeps the fix that it chose before its first training, so each answer is compared with its own list.
+    for answer, whole in ((served, listed), (scanned, scanned_list)):
         problem = answer["problems"][0]
         assert (problem["id"], problem["culprits"]) == (listed["problems"][0]["id"], [HOG])
-        assert answer["plan"][problem["action"]]["title"] == listed["plan"][0]["title"]
+        assert answer["plan"][problem["action"]]["title"] == whole["plan"][0]["title"]
 
 
 @needs_prometheus
