@@ -33,7 +33,7 @@ from featurestore.loss.windows import measure_windows
 from featurestore.records.findings import Findings
 from featurestore.records.incidents import Incident
 from featurestore.registry.slices import read_range
-from featurestore.store import loss_queries
+from featurestore.store import loss_queries, queries
 from featurestore.training import window_slices
 from featurestore.training.loss_update import measure_stored_windows
 from featurestore.windows.analysis import WindowAnalysis, analyze_windows, pool_slices
@@ -129,7 +129,7 @@ def _analyze(
         closest = " or ".join(get_close_matches(options.namespaces[0], present, 1, 0))
         raise BadInput(f"--namespace: no pod ran in {options.namespaces[0]} in this period; did you mean {closest}?")
     period = Period(history.since, history.until)
-    calls = history.read_calls()
+    calls = store.read(lambda con: queries.read_calls(con, cluster))
     related = list_confirmed(calls)
 
     def is_reported(workload: str) -> bool:

@@ -28,7 +28,6 @@ from featurestore.findings.ranking import suggest_workloads
 from featurestore.records.incidents import Incident
 from featurestore.store import collected_windows, window_queries
 from featurestore.store.database import Store
-from featurestore.store.queries import read_calls
 from jobs.history.assessment import ReadHeldPeak, ReadThrottling
 from jobs.history.window_collection import SCRAPE_DELAY
 from pipeline.collectors import memory_peaks
@@ -82,7 +81,6 @@ class ScanHistory:
         node_memory: The memory of each node in bytes, if the API lists it.
         is_preliminary: Whether the older days of the period have yet to be read.
         other_windows: With `workload`, the recent windows of the nodes on which it did not run.
-        recent_calls: With `workload`, the calls of all pods in the time of those windows.
     """
 
     store: Store
@@ -107,7 +105,6 @@ class ScanHistory:
     node_memory: Mapping[str, float | None] = field(default_factory=dict)
     is_preliminary: bool = False
     other_windows: pa.Table | None = None
-    recent_calls: pa.Table | None = None
 
     def read_windows(self, period: Period) -> pa.Table:
         """Return the stored rows of `pipeline.schemas.WINDOWS` in a period, and the `other_windows`."""
@@ -115,14 +112,6 @@ class ScanHistory:
         if self.other_windows is None:
             return windows
         return pa.concat_tables([windows, self.other_windows]).unify_dictionaries()
-
-    def read_calls(self) -> pa.Table:
-        """Return the stored rows of `pipeline.schemas.CALLS`, or the `recent_calls` for the time that they cover."""
-        if self.recent_calls is None or not len(self.recent_calls):
-            return self.store.read(lambda con: read_calls(con, self.cluster))
-        until = pc.min(self.recent_calls["time"]).as_py()
-        earlier = self.store.read(lambda con: read_calls(con, self.cluster, until=until))
-        return pa.concat_tables([earlier, self.recent_calls])
 
 
 @contextmanager
@@ -218,7 +207,6 @@ def add_other_nodes(history: ScanHistory, options: ScanOptions, progress: Progre
     try:
         with open_history(replace(options, workload=None, days=days), progress) as cluster:
             windows = cluster.read_windows(Period(cluster.since, cluster.until))
-            calls = cluster.read_calls()
     except ColocationError as error:
         note = f"Only the nodes of this workload were read ({error}), so a shared backend may be missed."
         return replace(history, notes=(*history.notes, note))
@@ -226,7 +214,6 @@ def add_other_nodes(history: ScanHistory, options: ScanOptions, progress: Progre
     return replace(
         history,
         other_windows=windows.filter(~pc.field("node").isin(pa.array(nodes, pa.string()))),
-        recent_calls=calls,
         incidents=sorted(incidents, key=lambda incident: (incident.start, incident.node)),
         latency_metrics={**cluster.latency_metrics, **history.latency_metrics},
     )

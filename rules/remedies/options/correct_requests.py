@@ -35,7 +35,7 @@ def propose(state: PlanState, findings: Sequence[OvercommittedNode]) -> Option |
             break
     if not draft.changes:
         raise Blocked(rejected[0])
-    title = f"Raise the CPU requests of {join_names(draft.added_cores)} to their usage, in this order."
+    title = describe_correction(draft)
     nodes = join_names(finding.node for finding in findings)
     reason = f"Many pods together fill {nodes}, because the scheduler counts only their requests."
     share = len(draft.added_cores) / len(too_low)
@@ -86,3 +86,11 @@ def _make_room(state: PlanState, findings: Sequence[OvercommittedNode], too_low:
 def _exceeds_request(state: PlanState, workload: str) -> bool:
     usage = state.usage.get(workload)
     return usage is not None and usage.busy_cores > state.request_of(workload)
+
+
+def describe_correction(draft: Draft) -> str:
+    """Return the title of a draft that raises CPU requests to the usage."""
+    workloads = join_names(draft.added_cores)
+    if len(draft.added_cores) == 1:
+        return f"Raise the CPU request of {workloads} to its usage."
+    return f"Raise the CPU requests of {workloads} to their usage, in this order."

@@ -7,7 +7,8 @@ from featurestore.records.finding_parts import ActionKind
 from featurestore.records.findings import NoisyNeighbour
 from rules.remedies.edits import require_order, set_request
 from rules.remedies.model.pod_cpu import round_up
-from rules.remedies.state import Draft, Option, PlanState, is_cpu_wait, join_names, list_victims
+from rules.remedies.options.correct_requests import describe_correction
+from rules.remedies.state import Draft, Option, PlanState, is_cpu_wait, list_victims
 
 #: The aggressor must use at least this multiple of its request.
 _MIN_EXCESS: Final = 2
@@ -27,6 +28,6 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
         if workload in state.usage and state.usage[workload].busy_cores > draft.state.request_of(workload):
             request = round_up(state.usage[workload].busy_cores)
             draft = set_request(draft, workload, request)
-    title = f"Raise the CPU requests of {join_names(draft.added_cores)} to their usage, in this order."
+    title = describe_correction(draft)
     shares = {each.subject: each.contention.wait_share for each in waiting if each.contention}
     return Option(ActionKind.CORRECT_REQUESTS, title, require_order(draft), shares, is_predicted=False)

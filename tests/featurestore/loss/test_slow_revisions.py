@@ -53,6 +53,14 @@ def test_a_slower_caller_is_no_sign_of_a_shared_backend() -> None:
 
 
 @pytest.mark.slow
+def test_a_service_that_is_slow_for_a_known_reason_acquits_no_rollout() -> None:
+    rows = build_windows()
+    other = rows[rows["node"] == "c"].assign(workload="docs/statefulset/render", pod="render-0")
+    other["throttled_ratio"] = 0.5 * (other["time"] >= START + 5 * HOUR)
+    assert len(find_slow_revisions(convert_windows(pd.concat([rows, other], ignore_index=True))[0])) == 1
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", HARMLESS)
 def test_a_harmless_rollout_is_not_blamed(kind: str) -> None:
     assert find_slow_revisions(convert_windows(simulate_rollout(kind, 1))[0]) == []
