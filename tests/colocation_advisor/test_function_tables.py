@@ -47,7 +47,7 @@ SNAPSHOT = replace(
     ),
     learning={
         "c1": {
-            "activations": {"fitted_until": (NOW - timedelta(hours=3)).timestamp()},
+            "activations": {"fitted_until": (NOW - timedelta(days=12)).timestamp()},
             "classifier": {"noisy/accuracy": 0.95, "noisy/examples": 40, "noisy/has_skill": 1},
         }
     },
@@ -100,11 +100,12 @@ def test_the_page_of_workloads_counts_and_filters_the_classes(pages):
 
 @pytest.mark.slow
 def test_the_health_page_says_how_far_the_training_is_behind(pages):
+    """The age is in whole days, so the time between the import of this module and the test does not show."""
     html = pages.get("health").text
-    assert "3 h behind" in html and "schedule.job_limit" in html
+    assert "12 d behind" in html and "schedule.job_limit" in html
 
 
-@pytest.mark.parametrize(("seconds", "expected"), [(599, {}), (601, {"c1": pytest.approx(3 * 3600, rel=0.5)})])
+@pytest.mark.parametrize(("seconds", "expected"), [(599, {}), (601, {"c1": pytest.approx(12 * 86_400, rel=0.02)})])
 def test_a_training_that_was_killed_at_its_limit_is_behind(tmp_path, seconds, expected):
     health = table("health", [TRAINING | {"outcome": "ok", "reason": ""}])
     current = replace(SNAPSHOT, tables={**SNAPSHOT.tables, "health": health})

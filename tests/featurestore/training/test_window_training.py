@@ -152,7 +152,8 @@ def test_late_data_and_a_crash_give_the_result_of_a_fresh_fit(settings, store, t
 def test_fits_on_activations_and_fits_on_windows_keep_each_other(settings, store):
     simulated = history.simulate_history(hours=14)
     history.ingest_placements(store, simulated)
-    first, second = BEGIN + 12 * HOUR, BEGIN + 13 * HOUR
+    first = BEGIN + 12 * HOUR
+    second = BEGIN + 14 * HOUR  # The fit of a smaller addition would be postponed.
     ingest_rows(store, "activations", history.activations_ended_between(simulated, 0, 12), first)
     train(settings, first)
     functions_only = published_pairs(settings)
@@ -164,7 +165,7 @@ def test_fits_on_activations_and_fits_on_windows_keep_each_other(settings, store
         assert (both[key]["signal"], both[key]["slowdown"]) == (None, pytest.approx(row["slowdown"], abs=0.01))
     assert both[CART, REPORT]["probability"] > 0.9
 
-    ingest_rows(store, "activations", history.activations_ended_between(simulated, 12, 13), second)
+    ingest_rows(store, "activations", history.activations_ended_between(simulated, 12, 14), second)
     report = train(settings, second)
     updated = published_pairs(settings)
     [(reason,)] = select(store, f"SELECT reason FROM models WHERE model = '{report.model}'")
