@@ -30,6 +30,10 @@ from featurestore.schemas import INTERFERENCE_PROFILES
 MIN_SCORE = 0.05
 #: A side is low only if at least this many of its measured pairs, and half of them, are found or cleared.
 _MIN_DECIDED_PAIRS = 3
+#: Any function looks insensitive next to quiet neighbours, and quiet next to insensitive ones. So a low side also needs
+#: a partner that has a found pair in that role, or else this many partners, or half of all functions. If 15 % of the
+#: functions are noisy, 20 partners include one with a probability of 96 %.
+_MIN_ARBITRARY_PARTNERS = 20
 #: A function's slowdowns are compared with the usage of at least this many neighbours.
 _MIN_NEIGHBOURS_FOR_RESOURCE = 5
 #: Level of the one-sided test for a resource.
@@ -84,8 +88,8 @@ def build_interference_profiles(
     for _, own_pairs in from_activations.groupby("victim"):
         measured.loc[own_pairs.index, "resource"] = _infer_resources(own_pairs, usage)
 
-    caused = _summarize_sides(measured, all_pairs, "aggressor")
-    suffered = _summarize_sides(measured, all_pairs, "victim")
+    caused = _summarize_sides(measured, all_pairs, "aggressor", usage.index)
+    suffered = _summarize_sides(measured, all_pairs, "victim", usage.index)
     predictions = []
     for role, sides in (("aggressor", caused), ("victim", suffered)):
         labels = {name: side.is_high for name, side in sides.items() if side.is_known}
@@ -155,16 +159,23 @@ def _rises_with(slowdown: Floats, amount: Floats) -> bool:
     return bool(line.pvalue < _SIGNIFICANCE / len(RESOURCES))
 
 
-def _summarize_sides(measured: pd.DataFrame, all_pairs: pd.DataFrame, role: str) -> dict[str, _Side]:
+def _summarize_sides(
+    measured: pd.DataFrame, all_pairs: pd.DataFrame, role: str, functions: pd.Index
+) -> dict[str, _Side]:
     scores = all_pairs.groupby(role)["slowdown"].mean().to_dict()
     found = measured[measured["verdict"] == Verdict.FOUND]
     resources = {name: _find_main_resource(own_pairs) for name, own_pairs in found.groupby(role)}
     counts = Counter(zip(measured[role], measured["verdict"], strict=True))
+    partner = "victim" if role == "aggressor" else "aggressor"
+    decided = measured[measured["verdict"].isin([Verdict.FOUND, Verdict.CLEARED])]
+    with_revealing_partner = set(decided[role][decided[partner].isin(found[partner])])
     sides = {}
     for name, n_pairs in Counter(measured[role]).items():
         score = max(scores[name], 0.0)
         n_found = counts[name, Verdict.FOUND]
         n_required = max(_MIN_DECIDED_PAIRS, n_pairs / 2)
+        if name in functions and name not in with_revealing_partner:
+            n_required = max(n_required, min(_MIN_ARBITRARY_PARTNERS, len(functions) / 2))
         sides[name] = _Side(
             score=score,
             resource=resources.get(name, ""),

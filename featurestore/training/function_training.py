@@ -258,11 +258,13 @@ def _merge_oldest(store: Store, cluster: str, plan: SlicePlan, config: TrainingC
 
 
 def _pool(checkpoints: Checkpoints, parts: Sequence[Slice], config: TrainingConfig) -> SliceSummary:
-    """Pool slices in time order. Those before the training period contribute only their evidence."""
+    """Pool slices in time order. Those that are merged or before the training period contribute only evidence."""
     for part in parts:
         if not slices.is_intact(checkpoints.store, part):  # It can be fitted again only while its data is stored.
             slices.load_slice(checkpoints.store, part, SliceSummary)
-    recent = [part for part in parts if part.until > parts[-1].until - config.period // MICROSECOND]
+    in_period = [part for part in parts if part.until > parts[-1].until - config.period // MICROSECOND]
+    # A merged slice would match the checkpoint of its parts, whose description would then never expire.
+    recent = [part for part in in_period if not part.merged]
     evidence = _resume_pooling(checkpoints, "evidence", parts, keep_evidence, config)
     description = _resume_pooling(checkpoints, "description", recent, keep_description, config)
     return replace(

@@ -78,6 +78,23 @@ def test_a_resource_is_named_only_if_no_other_explains_the_slowdowns(cores, reso
     assert profiles["a"]["suffered_through"] == profiles["g"]["caused_through"] == resource
 
 
+@pytest.mark.parametrize(
+    ("measured", "n_functions", "found", "expected"),
+    [
+        (4, 5, [], "neutral"),
+        (4, 100, [], "unknown"),
+        (20, 100, [], "unknown"),
+        (21, 100, [], "neutral"),
+        (4, 100, [pair("f1", "f99", 0.5)], "unknown"),
+        (4, 100, [pair("f1", "f99", 0.5), pair("f98", "f2", 0.5)], "neutral"),
+    ],
+)
+def test_a_few_harmless_partners_among_many_functions_do_not_show_neutrality(measured, n_functions, found, expected):
+    names = [f"f{index}" for index in range(n_functions)]
+    profiles = build([*all_pairs(names[:measured]), *found], {name: {} for name in names})
+    assert profiles["f0"]["interference_class"] == expected
+
+
 def build_cluster(cores, pairs=(), usage=None):
     """Every second function slows down all the others, which are the sensitive ones. Some functions are new."""
     names = [f"f{index}" for index in range(len(cores))]

@@ -9,11 +9,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
+from featurestore.functions.features.saturation import NodeCapacity
 from featurestore.registry import slices
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
 from featurestore.training import function_training
-from featurestore.training.engines import slice_fit
+from featurestore.training.engines import cluster_traits, slice_fit
 from featurestore.training.engines.local import LocalEngine
 from jobs.config import LearnSettings, Settings, StoreSettings
 from jobs.history import importing, learn
@@ -170,6 +171,13 @@ def test_merging_the_oldest_slices_keeps_the_estimates(installation, fresh, monk
     assert installation.learn(11.001, full=True) == fresh and installation.fitted == [9]
 
 
+def test_the_counts_and_profiles_forget_merged_slices(installation, monkeypatch):
+    monkeypatch.setattr(function_training, "MAX_SLICES", 3)
+    installation.learn(7, simulate(range(7)))
+    installation.learn(10, simulate(range(7, 10)))
+    assert installation.report.activations == len(simulate(range(6, 10)))
+
+
 def test_a_pair_is_remembered_with_its_age_after_60_days_apart(installation):
     before = installation.learn(2, simulate(range(2)))[PAIR]
     for day in (32, 62):
@@ -186,6 +194,13 @@ def test_a_pair_is_remembered_with_its_age_after_60_days_apart(installation):
 def test_an_aggressor_that_has_become_harmless_is_cleared_within_three_days(installation, fixed_on):
     assert installation.learn(fixed_on, simulate(range(fixed_on)))[PAIR]["probability"] > 0.99
     assert installation.learn(fixed_on + 3, simulate(range(fixed_on, fixed_on + 3), 0.0))[PAIR]["probability"] < 0.1
+
+
+@pytest.mark.parametrize(("response", "verdict"), [(0.4, "found"), (0.75, "suspected")])
+def test_pairs_are_only_suspected_if_the_nodes_may_be_full(installation, monkeypatch, response, verdict):
+    capacity = NodeCapacity(np.ones(2), np.full(2, 4.0), response)
+    monkeypatch.setattr(cluster_traits, "fit_capacity", lambda *args: capacity)
+    assert installation.learn(5, simulate(range(5)))[PAIR]["verdict"] == verdict
 
 
 def test_purge_deletes_the_slices(installation):

@@ -157,6 +157,15 @@ def test_insufficient_data_gives_a_reason_and_no_estimates(case, design, reason)
 
 
 @pytest.mark.parametrize(
+    ("overlaps", "pooled", "reason"), [(29, False, "too few overlaps"), (30, False, ""), (29, True, "")]
+)
+def test_a_fit_is_skipped_only_if_it_can_add_to_no_verdict(overlaps, pooled, reason):
+    exposure = np.zeros((200, 500))
+    exposure[: 2 * overlaps : 2, 1] = 1.0
+    assert fit_victim(make_design(NOISE, exposure), EstimatorOptions(pooled=pooled)).reason == reason
+
+
+@pytest.mark.parametrize(
     ("case", "design"),
     [
         ("the victim never runs alone", make_design(NOISE, ALWAYS)),
