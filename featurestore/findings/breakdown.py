@@ -39,6 +39,7 @@ from pipeline.formats import (
     format_change,
     format_duration,
     format_duration_change,
+    format_share,
     join_names,
     join_workloads,
 )
@@ -349,6 +350,8 @@ def _build_breakdown(
         sentence = f"{name} {', and '.join(filter(None, [failures, _describe_latency(latency, reason)]))}"
     if latency.step and latency.is_slower:
         sentence += f"; {latency.step}"
+    if main_cause and (rollout := _describe_rollout(answer.all_causes, sum(lost_s.values()), names)):
+        sentence += f"; {rollout}"
     summary = f"From {format_period(measured.since, measured.until)}, {sentence}."
     return Breakdown(
         workload=latency.workload,
@@ -375,6 +378,19 @@ def _find_key(finding: Finding, problem: Problem | None) -> str:
 
 def _find_shared_cause(problem: Problem) -> Cause:
     return Cause.UNEXPLAINED if problem.cause is Cause.DEPENDENCY else problem.cause
+
+
+def _describe_rollout(findings: Sequence[Finding], total_s: float, names: Mapping[str, str]) -> str:
+    """Return a clause on a slow revision that is not the main cause, or "". It also makes other causes hurt more."""
+    costs = defaultdict[str, float](float)
+    for finding in findings:
+        costs[finding.problem_id] += finding.request_s or 0.0
+    for finding in findings:
+        cost_s = costs[finding.problem_id]
+        if finding.root_cause is Cause.ROLLOUT and _MIN_SLOWDOWN * total_s <= cost_s < max(costs.values()):
+            workload = finding.path[-1] if isinstance(finding, Dependency) else finding.victim
+            return f"a rollout of {names[workload]} caused {format_share(cost_s / total_s)} of the delay"
+    return ""
 
 
 def _describe_related(problem: Problem, workload: str, names: Mapping[str, str]) -> str:

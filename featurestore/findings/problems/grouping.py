@@ -21,7 +21,7 @@ from featurestore.findings.ranking import shorten_names
 from featurestore.findings.states import SHOWN_FOR
 from featurestore.numeric.coincidence import MARGIN_S, coincides, happens_only_during, measure_agreement, to_periods
 from featurestore.records.causes import CAUSES, Cause, Scope
-from featurestore.records.finding_parts import ActionKind
+from featurestore.records.finding_parts import ActionKind, OriginState
 from featurestore.records.findings import (
     BUSY_CLUSTER,
     CpuLimit,
@@ -69,11 +69,14 @@ def _join_origin(finding: OtherCause, by_id: Mapping[str, Finding], others: Sequ
 
 
 def _find_slowdown(finding: Dependency, others: Iterable[Finding]) -> Finding | None:
-    """Return the listed finding that says that the origin was slow at the same times, but not why."""
+    """Return the origin's listed finding for the same times, if it gives no reason or the rollout at their start."""
+    causes = [Cause.UNEXPLAINED, Cause.SHARED_BACKEND]
+    if finding.origin_state is OriginState.ROLLED_OUT:
+        causes.append(Cause.ROLLOUT)
     minutes = _list_minutes(finding.periods)
-    of_origin = (each for each in others if each.victim == finding.path[-1] and not each.is_background)
-    for other in (each for each in of_origin if each.cause in (Cause.UNEXPLAINED, Cause.SHARED_BACKEND)):
-        if len(minutes & _list_minutes(_list_periods(other, None))) > _TOGETHER * len(minutes):
+    for other in (each for each in others if isinstance(each, ServiceSlowdown | SlowRollout)):
+        is_candidate = other.victim == finding.path[-1] and other.cause in causes and not other.is_background
+        if is_candidate and len(minutes & _list_minutes(other.periods)) > _TOGETHER * len(minutes):
             return other
     return None
 
@@ -327,10 +330,10 @@ def _find_cause(findings: Sequence[Finding]) -> Cause:
     listed = [each for each in findings if not each.is_background]
     origins = {each.path[-1] for each in findings if isinstance(each, Dependency) and not each.linked_id}
     slow_services = {each.victim for each in listed if not isinstance(each, Dependency)}
-    if origins and slow_services <= origins:
+    causes = [each.root_cause for each in listed if each.root_cause not in (Cause.UNEXPLAINED, Cause.DEPENDENCY)]
+    if origins and slow_services <= origins and set(causes) <= {Cause.SHARED_BACKEND}:
         return Cause.DEPENDENCY
-    causes = (each.root_cause for each in listed if each.root_cause not in (Cause.UNEXPLAINED, Cause.DEPENDENCY))
-    return next(causes, Cause.UNEXPLAINED if origins else findings[0].root_cause)
+    return next(iter(causes), Cause.UNEXPLAINED if origins else findings[0].root_cause)
 
 
 def _is_from_load(finding: Finding) -> bool:
