@@ -71,12 +71,12 @@ def _replay(findings: Findings, loss: pa.Table) -> Iterator[tuple[datetime, list
     at = findings.since + _STEP
     while at <= findings.until:
         period = Period(findings.since, at)
-        known = to_loss_table(cut_loss(loss, period))
-        current = add_problems(add_harm(findings.with_causes(active), known, period))
+        loss_so_far = to_loss_table(cut_loss(loss, period))
+        current = add_problems(add_harm(findings.with_causes(active), loss_so_far, period))
         incidents = [
             replace(each, last_seen=min(each.last_seen, at)) for each in findings.incidents if each.start < at
         ]
-        alerts = update_alerts(current, incidents, known, alerts, AlertOptions(at))
+        alerts = update_alerts(current, incidents, loss_so_far, alerts, AlertOptions(at))
         yield at, [alert for alert in alerts if alert.is_firing(at)]
         at += _STEP
 

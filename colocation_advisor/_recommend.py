@@ -69,8 +69,8 @@ def recommend(
     if cluster is None:
         raise BadInput(f"cluster: specify one of {', '.join(snapshot.clusters)}")
     require_known_cluster(cluster, configured_clusters(settings), snapshot.clusters)
-    known = load_cluster(settings, snapshot, cluster)
+    stored_cluster = load_cluster(settings, snapshot, cluster)
     [(_, recommendation)] = recommend_release(
-        release, known, settings, namespace=namespace, mode=mode, at=now, warn=warnings.warn
+        release, stored_cluster, settings, namespace=namespace, mode=mode, at=now, warn=warnings.warn
     )
     return recommendation

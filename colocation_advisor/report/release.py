@@ -12,7 +12,7 @@ from pipeline.yaml_output import dump_yaml
 
 _MAX_NAMES: Final = 5
 _WORDS: Final = {True: "yes", False: "no", None: "unknown"}
-#: What each answer says about one workload, and about several.
+#: The wording of each answer for one workload, and about several.
 _PREDICATES: Final = {
     Answer.NO: ("does not fit", "do not fit"),
     Answer.RISKY: ("has a risk", "have a risk"),

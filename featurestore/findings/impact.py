@@ -96,7 +96,7 @@ class _UsualTime:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Delay:
-    """What one problem added to one victim's time. Arrays have one entry for each minute with a loss.
+    """The delay that one problem caused one victim. Arrays have one entry for each minute with a loss.
 
     Attributes:
         minutes: Those minutes since the epoch, in order.

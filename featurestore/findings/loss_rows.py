@@ -53,16 +53,16 @@ def cut_loss(loss: pa.Table, period: Period) -> pd.DataFrame:
     row = shares.row[is_inside]
     minute = shares.minute[is_inside]
     share = shares.share[is_inside]
-    kept = np.bincount(row, share, len(loss))
+    share_inside = np.bincount(row, share, len(loss))
     by_minute = np.zeros((len(loss), MINUTES_PER_HOUR))
     np.add.at(by_minute, (row, minute % MINUTES_PER_HOUR), share)
 
     rows = to_frame(loss)
-    rows[_AMOUNTS] = rows[_AMOUNTS].mul(kept, axis=0)
+    rows[_AMOUNTS] = rows[_AMOUNTS].mul(share_inside, axis=0)
     rows["minutes"] = rows["minutes"].mask(rows["minutes"].notna(), pd.Series(encode_minutes(by_minute)))
     rows["last_seen"] = rows["last_seen"].mask(rows["last_seen"] > period.until, period.until)
     rows["hour"] = rows["hour"].mask(rows["hour"] < floor_hour(period.since), floor_hour(period.since))
-    return rows[kept > 0].assign(hours=np.nan)
+    return rows[share_inside > 0].assign(hours=np.nan)
 
 
 def identify_loss(finding: Finding) -> Subject:

@@ -218,8 +218,8 @@ def _limit_columns(fit: SparseFit, options: EstimatorOptions) -> SparseFit:
     is_clear = fit.log_slowdown > np.maximum(_CLEAR_SE * log_error, np.log1p(options.min_effect))
     by_importance = np.lexsort((fit.effective_overlaps[at], is_clear))
     dropped = by_importance[: -options.max_columns]
-    kept = np.sort(by_importance[-options.max_columns :])
-    order = np.append(dropped, kept)
+    remaining = np.sort(by_importance[-options.max_columns :])
+    order = np.append(dropped, remaining)
 
     def marginalize(precision: Floats) -> Floats:
         return Cholesky(precision[np.ix_(order, order)]).marginal_precision(len(dropped))
@@ -229,11 +229,11 @@ def _limit_columns(fit: SparseFit, options: EstimatorOptions) -> SparseFit:
         fit,
         slowdown=np.where(is_dropped, np.nan, fit.slowdown),
         se=np.where(is_dropped, np.nan, fit.se),
-        columns=fit.columns[kept],
-        log_slowdown=fit.log_slowdown[kept],
+        columns=fit.columns[remaining],
+        log_slowdown=fit.log_slowdown[remaining],
         precision=marginalize(fit.precision),
-        prior_precision=fit.prior_precision[kept],
-        halves=tuple((half[kept], marginalize(precision)) for half, precision in fit.halves),
+        prior_precision=fit.prior_precision[remaining],
+        halves=tuple((half[remaining], marginalize(precision)) for half, precision in fit.halves),
     )
 
 

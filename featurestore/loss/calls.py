@@ -36,7 +36,7 @@ _WAITING_FOR_CALLEE: Final = Claim.REQUEST_TIME | Claim.EXPLAINED | Claim.NO_EVI
 
 
 class Origin(NamedTuple):
-    """Where some delay of a workload began.
+    """The place and the cause at which some delay of a workload began.
 
     Attributes:
         id: See `featurestore.records.findings.Dependency.origin_id`.

@@ -1,4 +1,4 @@
-"""Spread windows over minutes, and find what is usual. Arrays have one value for each minute of a `Clock`."""
+"""Spread windows over minutes, and find the usual values. Arrays have one value for each minute of a `Clock`."""
 
 from collections import defaultdict
 from datetime import datetime
@@ -17,9 +17,9 @@ from featurestore.records.hourly_loss import floor_hour
 from featurestore.windows.panel.panel import is_plausible_latency
 from pipeline.schemas import MAX_RATIO
 
-#: A smaller slowdown of one minute cannot be told from noise.
+#: A smaller slowdown of one minute cannot be distinguished from noise.
 MIN_SLOWDOWN: Final = 0.1
-#: What is usual is the median of the means of blocks over a day, so that an incident does not raise it. A history
+#: The usual value is the median of the means of blocks over a day, so that an incident does not raise it. A history
 #: gets the longest of these blocks, in minutes, of which it has enough.
 _BLOCK_LENGTHS: Final = (10, 5, 2, 1)
 _MIN_BLOCKS: Final = 12
@@ -100,7 +100,7 @@ def find_usual(total: Floats, count: Floats) -> Floats:
 
 
 class Traffic:
-    """What one workload's windows measured.
+    """The measurements of one workload by minute.
 
     Attributes:
         clock: The minutes.

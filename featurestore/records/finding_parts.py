@@ -21,7 +21,7 @@ class ContentionKind(StrEnum):
 
 
 class OriginState(StrEnum):
-    """What the windows show of a callee that was slow for no known reason."""
+    """The condition of a callee that was slow for no known reason."""
 
     NOT_SHORT = "not_short"
     #: It waited for a CPU or a disk, or its node was nearly full.
@@ -64,7 +64,7 @@ class ActionKind(StrEnum):
 
 
 class Severity(StrEnum):
-    """How much a finding matters, the worst first. `featurestore.findings.impact` decides it."""
+    """The severity of a finding, the worst first. `featurestore.findings.impact` decides it."""
 
     CRITICAL = "critical"
     WARNING = "warning"

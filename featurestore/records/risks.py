@@ -21,7 +21,7 @@ class RiskKind(StrEnum):
     LIMIT = "limit"
     #: A rolling update has no room for its additional pod.
     ROLLOUT = "rollout"
-    #: A CronJob or a hook does not fit beside the rest of its release.
+    #: A CronJob or a hook does not fit together with the rest of its release.
     CAPACITY = "capacity"
 
 

@@ -43,11 +43,11 @@ class Checkpoints:
 
     def delete(self, prefix: str = "", *, keep: Iterable[str] = ()) -> None:
         """Delete the checkpoints whose names start with `prefix`, except those that start with an entry of `keep`."""
-        kept = tuple(self._path(name).stem for name in keep)
+        current_stems = tuple(self._path(name).stem for name in keep)
         with self._lock():
             # The pattern also matches the temporary files of a run that was killed.
             for path in self.store.slice_directory.glob(f"*{self._path(prefix).stem}*{_SUFFIX}*"):
-                if not path.name.startswith(kept):
+                if not path.name.startswith(current_stems):
                     path.unlink()
 
     def _path(self, name: str) -> Path:

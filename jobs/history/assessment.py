@@ -160,9 +160,9 @@ def complete_findings(
 
     # Problems and their alerts.
     earlier_alerts = options.previous.alerts if options.previous else []
-    known = {name for alert in earlier_alerts for name in alert.linked}
-    known.update(finding.id for finding in (baseline.all_causes if baseline else ()))
-    findings = keep_listed(join_findings(findings, evidence.incidents), known, evidence.loss)
+    shown_ids = {name for alert in earlier_alerts for name in alert.linked}
+    shown_ids.update(finding.id for finding in (baseline.all_causes if baseline else ()))
+    findings = keep_listed(join_findings(findings, evidence.incidents), shown_ids, evidence.loss)
     loss = select_loss(evidence.loss, evidence.period or _ALL_TIME)
     if evidence.period:
         findings = add_impact(add_callers_cost(findings), loss)

@@ -35,7 +35,7 @@ _MEMORY_MARGIN: Final = 1.1
 
 @dataclass
 class Fix:
-    """What to do for one workload.
+    """The fix for one workload.
 
     Attributes:
         sentences: The advice.

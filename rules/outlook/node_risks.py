@@ -36,7 +36,7 @@ _NODE_CAUSES: Final = (Cause.SLOW_NODE, Cause.OUTSIDE_PODS)
 
 
 class Usage:
-    """What the pods of a cluster use before a release. The arrays have the shape (n_nodes,).
+    """The usage of a cluster's pods before a release. The arrays have the shape (n_nodes,).
 
     Args:
         cluster: The cluster.

@@ -22,7 +22,7 @@ from rules.recommend import Recommendation, is_stale
 from rules.remedies.model.cluster import Cluster
 from rules.remedies.state import join_names
 
-#: How often the workloads that may only be waiting for a later one are moved to the end.
+#: The number of times that the workloads that may only be waiting for a later one are moved to the end.
 _MAX_REORDERINGS: Final = 3
 #: The causes of harm that come from the load of many workloads together.
 _CROWDED: Final = (Cause.CROWDING, Cause.OVERCOMMITTED_NODE)

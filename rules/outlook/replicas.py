@@ -293,8 +293,8 @@ def _find_free_ports(replicas: Replicas, cluster: Cluster) -> Mask:
     if not wanted:
         return np.ones(len(cluster.view.nodes), bool)
     pods = (pod for group in cluster.state.pods.values() for pod in group)
-    taken = ((pod.record.node, port) for pod in pods for port in list_host_ports(pod.manifest["spec"]))
-    occupied = [node for node, port in taken if any(map(port.conflicts_with, wanted))]
+    used_ports = ((pod.record.node, port) for pod in pods for port in list_host_ports(pod.manifest["spec"]))
+    occupied = [node for node, port in used_ports if any(map(port.conflicts_with, wanted))]
     return ~np.isin(cluster.view.nodes.names, occupied)
 
 

@@ -102,7 +102,7 @@ class Turn:
 
     @cached_property
     def admission(self) -> Admission:
-        """How many of the pods the API server accepts."""
+        """The number of pods that the API server accepts."""
         wanted = count_wanted(self.replicas, self.before.view)
         return admit(self.replicas, self.cluster, wanted, [claims.values() for claims in self._volumes.new_claims])
 
@@ -231,7 +231,7 @@ class Turn:
             yield Risk(RiskKind.ROLLOUT, replicas.workload, [], text)
 
     def _play_last_step(self, old_pods: Sequence[str]) -> str:
-        """Return what keeps all new pods from running beside one old pod, whichever that is, or ""."""
+        """Return what keeps all new pods from running on the node of one old pod, whichever that is, or ""."""
         obstacle = ""
         for last_pod in old_pods[:_MAX_LAST_PODS]:
             cluster = remove_replaced(self.replicas, self.before, keep=last_pod)

@@ -18,14 +18,14 @@ _SCHEME: Final = re.compile(r"(?:dns|passthrough|xds):///|(?:jdbc:|r2dbc:)?[a-z]
 #: The host in a connection string such as ``host=db password=x`` or ``Server=tcp:db,1433;Password=x``.
 _HOST_SETTING: Final = re.compile(r"(?:^|[;\s])(?:host|server|data source) ?= ?(?:tcp:)?([^;\s]+)")
 _HOST_AND_PORT: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|(\w[\w.-]{0,252}))(?::\d+)?", re.ASCII)
-#: What exporters write if they do not know the host, and the caller's own pod.
+#: The placeholders of exporters for an unknown host, and the name of the caller's own pod.
 _NO_HOSTS: Final = ("unknown", "none", "passthroughcluster", "blackholecluster", "localhost")
 
 
 def parse_host(address: str) -> str:
     """Return only the host of an address, URL or connection string, in lower case.
 
-    The result is empty for the local host, and if the host cannot be told apart from a password.
+    The result is empty for the local host, and if the host cannot be distinguished from a password.
     """
     if len(address) > _MAX_ADDRESS_LENGTH:
         return ""

@@ -203,10 +203,10 @@ class CallReader:
 
     def _keep_largest(self, totals: dict[_Call, Floats]) -> Iterator[_Call]:
         """Yield the calls that are within each caller's limits, by their time and then their number."""
-        kept = defaultdict[tuple[str, bool], int](int)
+        counts = defaultdict[tuple[str, bool], int](int)
         for call in sorted(totals, key=lambda call: (*_order_by_size(totals[call]), call)):
-            kept[call.caller, call.is_to_backend] += 1
-            if kept[call.caller, call.is_to_backend] <= (MAX_BACKENDS if call.is_to_backend else MAX_WORKLOADS):
+            counts[call.caller, call.is_to_backend] += 1
+            if counts[call.caller, call.is_to_backend] <= (MAX_BACKENDS if call.is_to_backend else MAX_WORKLOADS):
                 yield call
             else:
                 self._notes.add(_BOUNDED_NOTE)

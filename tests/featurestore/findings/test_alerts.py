@@ -56,8 +56,8 @@ def update(
     minutes: float, previous: list[Alert], *causes, loss=HOUR_OF_DELAY, incidents=(BURST,), trained=None, **fields
 ) -> list[Alert]:
     findings = add_problems(Findings(**fields).with_causes(causes))
-    known = to_loss_table(cut_loss(loss.build(), Period(at(-120), at(minutes))))
-    return update_alerts(findings, incidents, known, previous, AlertOptions(at(minutes), trained=trained))
+    loss_so_far = to_loss_table(cut_loss(loss.build(), Period(at(-120), at(minutes))))
+    return update_alerts(findings, incidents, loss_so_far, previous, AlertOptions(at(minutes), trained=trained))
 
 
 def list_firing(loss: MinuteLoss, until: int) -> list[int]:
