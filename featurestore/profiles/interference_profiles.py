@@ -30,9 +30,9 @@ from featurestore.schemas import INTERFERENCE_PROFILES
 MIN_SCORE = 0.05
 #: A side is low only if at least this many of its measured pairs, and half of them, are found or cleared.
 _MIN_DECIDED_PAIRS = 3
-#: Any function looks insensitive next to quiet neighbours, and quiet next to insensitive ones. So a low side also needs
-#: a partner that has a found pair in that role, or else this many partners, or half of all functions. If 15 % of the
-#: functions are noisy, 20 partners include one with a probability of 96 %.
+#: Any function looks insensitive next to quiet neighbours, and quiet next to insensitive ones. So a low side also
+#: needs a partner that has a found pair in that role, or else this many partners, or half of all functions. If 15 %
+#: of the functions are noisy, 20 partners include one with a probability of 96 %.
 _MIN_ARBITRARY_PARTNERS = 20
 #: A function's slowdowns are compared with the usage of at least this many neighbours.
 _MIN_NEIGHBOURS_FOR_RESOURCE = 5
