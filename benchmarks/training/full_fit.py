@@ -22,7 +22,7 @@ from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from jobs.config import Settings, StoreSettings
 from jobs.history import learn
-from jobs.runtime.heap import limit_heap_growth
+from pipeline.heap import limit_heap_growth
 from pipeline.records import Batch
 
 ACTIVATIONS, DAYS = 10_000_000, 10

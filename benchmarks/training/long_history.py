@@ -15,7 +15,7 @@ from benchmarks.reporting import Figure
 from benchmarks.simulation import histories
 from jobs.config import LearnSettings, Settings, StoreSettings
 from jobs.history import importing, learn
-from jobs.runtime.heap import limit_heap_growth
+from pipeline.heap import limit_heap_growth
 
 ACTIVATIONS_PER_DAY = 1_000_000
 #: History lengths in days.

@@ -35,7 +35,7 @@ from featurestore.registry import models
 from featurestore.store.database import Store
 from featurestore.training.spark.driver import SparkEngine
 from jobs.history import learn
-from jobs.runtime.heap import limit_heap_growth
+from pipeline.heap import limit_heap_growth
 
 MASTER = "local-cluster[2,1,4096]"
 #: The JVMs live for minutes and only pass bytes on, so their optimising compiler costs more than it saves.

@@ -27,9 +27,9 @@ from colocation_advisor.cli.common import (
 from colocation_advisor.cli.connection_options import with_connection_options
 from colocation_advisor.cli.output import Format, render_document, render_rows
 from colocation_advisor.cli.trial import update_trials
-from jobs.runtime.heap import collect_garbage_rarely, limit_heap_growth
 from jobs.runtime.json_conversion import escape_unprintable
 from pipeline.errors import BadInput, PermanentError
+from pipeline.heap import collect_garbage_rarely, limit_heap_growth
 
 if TYPE_CHECKING:
     from colocation_advisor.scanner.options import ScanOptions

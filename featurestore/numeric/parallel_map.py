@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from featurestore.numeric.linalg import single_threaded_blas
 from pipeline.errors import PermanentError
+from pipeline.heap import collect_garbage_rarely
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -97,6 +98,7 @@ def _safe_import_path() -> Iterator[None]:
 def _initialize_process() -> None:
     """Limit a worker process to one BLAS thread, and ignore Ctrl-C between its tasks."""
     single_threaded_blas()  # the limit applies from now on, because the context is never exited
+    collect_garbage_rarely()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     threading.Thread(target=_exit_with_parent, daemon=True).start()
 

@@ -38,6 +38,10 @@ from featurestore.functions.types import (
 from featurestore.records.verdicts import THRESHOLDS, PairStatus, Reason, Verdict
 from featurestore.verdict_rules import PairChecks, decide
 
+#: Evidence and predictions improve each other. Up to this many functions, the predictions get a second round, with
+#: the trees. Among more, that round would take most of the time of an update.
+_MAX_FUNCTIONS_FOR_SECOND_ROUND = 100
+
 #: Added to the log odds of pairs with too little data. Weak effects look harmless in the evidence, so the estimated
 #: share of interfering pairs is too low. The value was tuned on simulated clusters.
 _UNSEEN_LOG_ODDS_BIAS = 0.2
@@ -122,12 +126,15 @@ def fit_pair_prior(
     The probabilities are calibrated and out-of-fold, so they can serve as priors. The result is None if too few pairs
     have data.
     """
-    evidence, share = compute_evidence(fits, options)
-    prior = predict_pairs(evidence, profiles, share)
-    if prior is None:
-        return None
-    calibration = calibrate(prior.lookup(evidence.victim, evidence.aggressor), evidence.log_odds)
-    return replace(prior, probability=calibration.apply(prior.probability))
+    prior: PairPredictions | None = None
+    for trees in (False, True) if len(fits) <= _MAX_FUNCTIONS_FOR_SECOND_ROUND else (False,):
+        evidence, share = compute_evidence(fits, options, prior)
+        prior = predict_pairs(evidence, profiles, share, trees=trees)
+        if prior is None:
+            return None
+        calibration = calibrate(prior.lookup(evidence.victim, evidence.aggressor), evidence.log_odds)
+        prior = replace(prior, probability=calibration.apply(prior.probability))
+    return prior
 
 
 def measure_calibration(

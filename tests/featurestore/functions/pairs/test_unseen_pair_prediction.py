@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from sklearn.ensemble import ExtraTreesRegressor
 
 from benchmarks.simulation.pair_matrices import to_evidence
 from featurestore.functions.pairs import unseen_pair_prediction
@@ -105,3 +106,21 @@ def test_profiles_are_standardised_and_unknown_values_get_the_mean():
     np.testing.assert_allclose(standardized.mean(axis=0), 0, atol=1e-12)
     assert standardized[2, 1] == 0
     assert standardize_profiles(np.full((3, 2), np.nan)).shape == (3, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("error")
+def test_tree_predictions_are_out_of_bag():
+    rng = np.random.default_rng(3)
+    label, resources, score = rng.random((12, 12)), rng.random((12, 4)), rng.normal(size=(12, 12))
+    observed, weight = np.ones((12, 12), bool), np.ones((12, 12))
+    own, other = np.repeat(resources, 12, axis=0), np.tile(resources, (12, 1))
+    forest = ExtraTreesRegressor(
+        100, min_samples_leaf=8, max_features=0.5, bootstrap=True, oob_score=True, random_state=0
+    ).fit(np.column_stack([own, other, own * other, score.ravel()]), label.ravel(), weight.ravel())
+    predicted = unseen_pair_prediction._predict_trees(label, weight, observed, resources, score)
+    np.testing.assert_allclose(predicted.ravel(), forest.oob_prediction_, rtol=1e-12)
+
+    weight[2, 3] = 100.0
+    predicted = unseen_pair_prediction._predict_trees(label, weight, observed, resources, score)
+    assert predicted[2, 3] == pytest.approx(1 / (1 + np.exp(-score[2, 3])))
