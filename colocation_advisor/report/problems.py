@@ -8,7 +8,12 @@ from typing import Final
 from colocation_advisor.report import wording
 from colocation_advisor.report.blocks import Item, ProblemCard
 from featurestore.findings.acceptance import list_accepted
-from featurestore.findings.problems.titles import describe_callers, describe_consequences, describe_impact
+from featurestore.findings.problems.titles import (
+    CALLEE_ADVICE,
+    describe_callers,
+    describe_consequences,
+    describe_impact,
+)
 from featurestore.records.finding_parts import Action, FindingState, Severity
 from featurestore.records.findings import Dependency, Finding, Findings
 from featurestore.records.problems import Problem
@@ -61,6 +66,8 @@ def outline_problems(
         consequence = " ".join(filter(None, sentences))
         origin = by_id.get(worst.linked_id, worst) if isinstance(worst, Dependency) else worst
         remedy = _describe_remedy(origin, step, findings, has_planned_problem=worst.problem_id in planned)
+        if isinstance(origin, Dependency) and problem.is_background and not origin.linked_id:
+            remedy = Item("Advice", CALLEE_ADVICE[origin.origin_state].format(names[origin.path[-1]]))
         if origin.receipt and not step:
             remedy = Item(remedy.label, remedy.text + _describe_callers_gain(origin, members, names))
         first = first_with_action.setdefault(problem.action, problem)

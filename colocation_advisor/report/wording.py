@@ -5,10 +5,11 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from featurestore.records.causes import CAUSES, Cause
+from featurestore.records.causes import CAUSES
 from featurestore.records.finding_parts import BaselineCheck, LostTime
 from featurestore.records.findings import (
     Coverage,
+    Dependency,
     Finding,
     Findings,
     NodeFinding,
@@ -126,8 +127,7 @@ def describe_accounts(findings: Findings) -> str:
 
 def describe_background(findings: Findings, names: Names) -> str:
     """Give the cost of the harm that is too small for a problem, and its three largest contributors, or return ""."""
-    # Inherited delay repeats that of its origin.
-    background = [each for each in findings.background if not (each.is_withdrawn or each.cause is Cause.DEPENDENCY)]
+    background = [each for each in findings.background if not (each.is_withdrawn or _repeats_delay(each))]
     has_latency = any(finding.request_s for finding in background)
     costs = defaultdict[str, float](float)
     for finding in background:
@@ -140,6 +140,11 @@ def describe_background(findings: Findings, names: Names) -> str:
     measure = "delay over all requests" if has_latency else "waiting over all pods"
     parts = ", ".join(f"{label} ({format_lost(costs[label])})" for label in largest)
     return f"Background, too small to list: {format_lost(sum(costs.values()))} of {measure}, most from {parts}."
+
+
+def _repeats_delay(finding: Finding) -> bool:
+    """Return whether inherited delay is counted at its origin, or at a caller that is nearer to it."""
+    return isinstance(finding, Dependency) and (bool(finding.linked_id) or len(finding.path) > 2)
 
 
 def describe_throttled_waiting(findings: Findings, names: Names) -> str:

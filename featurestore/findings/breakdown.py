@@ -66,7 +66,8 @@ _UNEXPLAINED: Final = Cause.UNEXPLAINED.value
 #: Without metrics of its calls, a service that only waits for another one appears to have one of these causes.
 _MAY_BE_INHERITED: Final = (_UNEXPLAINED, Cause.SHARED_BACKEND.value, Cause.OWN_LOAD.value)
 _SETTLING_METRIC: Final = (
-    "A metric of its calls, such as OpenTelemetry's http.client.request.duration, would settle it."
+    "A metric of the calls that {} makes, such as OpenTelemetry's http.client.request.duration, would show whether it"
+    " waited for another workload."
 )
 #: The name of each key of `Breakdown.lost_s`.
 LOSS_NAMES: Final = {
@@ -175,9 +176,10 @@ def read_range_latency(
 
     before = rows[rows["end_s"] <= min(changes_s)]
     if len(before):
-        block_s = min(_BLOCK_S, (before["end_s"].max() - before["start_s"].min()) / _MIN_BLOCKS)
-        blocks = before.groupby(before["start_s"] // block_s).sum()
-        usual_s = (blocks["latency_s"] / blocks["requests"]).median()
+        span_s = before["end_s"].max() - before["start_s"].min()
+        blocks = before.groupby(before["start_s"] // min(_BLOCK_S, span_s / _MIN_BLOCKS)).sum()
+        quantile = IMPACT.choose_quantile(timedelta(seconds=span_s))
+        usual_s = (blocks["latency_s"] / blocks["requests"]).quantile(quantile)
     else:
         means_s = inside["latency_s"] / inside["requests"]
         fastest = inside[means_s <= means_s.quantile(0.25)]
@@ -263,6 +265,9 @@ def explain_range(findings: Findings, latency: RangeLatency, loss: pa.Table, tra
     # Each problem has the fix that the list gives it, even if that is sized for another victim.
     fixes = {each.id: answer.plan.index(findings.plan[each.action]) for each in listed if each.action is not None}
     problems = [replace(each, action=fixes.get(each.id)) for each in list_problems(answer, answer.all_causes)]
+    costs = _sum_by_problem(answer.all_causes)
+    disruptive = {finding.problem_id for finding in answer.all_causes if finding.harm.is_disruptive}
+    problems.sort(key=lambda each: (each.id not in disruptive, -costs[each.id]))
     answer = replace(answer, problems=problems)
     notes = [*latency.notes, *_list_limits(rows, latency, trained)]
     return replace(answer, breakdown=_build_breakdown(answer, findings, latency, names, notes))
@@ -339,7 +344,7 @@ def _build_breakdown(
         reason = "mainly for an unknown reason"
     elif main_cause:
         # A backend is only inferred from services that slow down together.
-        certainty = "possibly" if related or main_cause == Cause.SHARED_BACKEND else "mainly"
+        certainty = "possibly" if related or latency.step or main_cause == Cause.SHARED_BACKEND else "mainly"
         reason = f"{certainty} because of {_name_main_cause(by_key[main_cause], latency, names)}"
     measured = latency.measured
     name = names[latency.workload]
@@ -353,9 +358,13 @@ def _build_breakdown(
     if main_cause and (rollout := _describe_rollout(answer.all_causes, sum(lost_s.values()), names)):
         sentence += f"; {rollout}"
     summary = f"From {format_period(measured.since, measured.until)}, {sentence}."
+    if related:
+        summary += f" {_describe_related(related, latency.workload, names)}"
+    if (related or main_cause == _UNEXPLAINED) and not by_key[Cause.DEPENDENCY]:
+        notes = [_SETTLING_METRIC.format(name), *notes]
     return Breakdown(
         workload=latency.workload,
-        summary=f"{summary} {_describe_related(related, latency.workload, names)}" if related else summary,
+        summary=summary,
         since=measured.since,
         until=measured.until,
         mean_latency_s=latency.mean_s,
@@ -365,6 +374,13 @@ def _build_breakdown(
         suspects=[Suspect(name, problem.id) for problem in answer.problems for name in problem.suspects],
         notes=notes,
     )
+
+
+def _sum_by_problem(findings: Sequence[Finding]) -> dict[str, float]:
+    costs = defaultdict[str, float](float)
+    for finding in findings:
+        costs[finding.problem_id] += finding.request_s or 0.0
+    return costs
 
 
 def _find_key(finding: Finding, problem: Problem | None) -> str:
@@ -382,9 +398,7 @@ def _find_shared_cause(problem: Problem) -> Cause:
 
 def _describe_rollout(findings: Sequence[Finding], total_s: float, names: Mapping[str, str]) -> str:
     """Return a clause on a slow revision that is not the main cause, or "". It also makes other causes hurt more."""
-    costs = defaultdict[str, float](float)
-    for finding in findings:
-        costs[finding.problem_id] += finding.request_s or 0.0
+    costs = _sum_by_problem(findings)
     for finding in findings:
         cost_s = costs[finding.problem_id]
         if finding.root_cause is Cause.ROLLOUT and _MIN_SLOWDOWN * total_s <= cost_s < max(costs.values()):
@@ -398,14 +412,12 @@ def _describe_related(problem: Problem, workload: str, names: Mapping[str, str])
     others = [name for name in problem.victims if name != workload]
     if problem.culprits and others:
         event = f"{names[problem.culprits[0]]} harmed {join_workloads(others, names, 3)}."
-    return f"Possibly related, because it began and ended at the same times: {event} {_SETTLING_METRIC}"
+    return f"Possibly related, because it began and ended at the same times: {event}"
 
 
 def _name_main_cause(findings: Sequence[Finding], latency: RangeLatency, names: Mapping[str, str]) -> str:
     """Name the problem that cost most among some findings of one kind."""
-    costs = defaultdict[str, float](float)
-    for finding in findings:
-        costs[finding.problem_id] += finding.request_s or 0.0
+    costs = _sum_by_problem(findings)
     worst = max(findings, key=lambda finding: (costs[finding.problem_id], finding.request_s))
     if isinstance(worst, Dependency):
         return f"its calls: {describe_path(worst, names)}"

@@ -4,8 +4,9 @@ Findings are grouped first: all delay of one problem to one victim is one `Delay
 apply to each of those findings.
 """
 
+import dataclasses
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
@@ -258,9 +259,14 @@ def add_impact(findings: Findings, loss: pa.Table) -> Findings:
             members[identify_group(finding)].append(finding)
     impacts = {}
     levels = {group: _rate_without_delay(own) for group, own in members.items()}
+    background = defaultdict[str, dict[Group, Delay]](dict)
     for group, delay in measure_delays(findings.all_causes, loss):
         impacts[group] = float(delay.measure_impacts().max())
         levels[group] = _pick_worst([levels[group], rate_delay(members[group], delay)])
+        if levels[group] is None and not delay.is_waiting:
+            background[group.victim][group] = delay
+    for delays in background.values():
+        levels |= dict.fromkeys(_list_parts_of_large_harm(delays), Severity.INFO)
 
     def rate(finding: Finding) -> Finding:
         if finding.is_withdrawn:
@@ -274,6 +280,19 @@ def add_impact(findings: Findings, loss: pa.Table) -> Findings:
         return replace(finding, impact=impacts.get(group), severity=severity, is_background=is_background)
 
     return findings.with_causes(list(map(rate, findings.all_causes)))
+
+
+def _list_parts_of_large_harm(delays: Mapping[Group, Delay]) -> list[Group]:
+    """Return the main parts of a victim's background if it adds up to `ImpactThresholds.large_harm`."""
+    parts = list(delays.values())
+    minutes, position = np.unique(np.concatenate([each.minutes for each in parts]), return_inverse=True)
+    lost_s = np.bincount(position, np.concatenate([each.lost_s for each in parts]))
+    total = dataclasses.replace(parts[0], minutes=minutes, lost_s=lost_s)
+    if not total.usual.has_enough_requests:
+        return []
+    slow = minutes[total.flag_spells(total.service_factor, IMPACT.large_harm)]
+    amounts = {group: delay.lost_s[np.isin(delay.minutes, slow)].sum() for group, delay in delays.items()}
+    return [group for group, amount in amounts.items() if amount > max(amounts.values()) / 2]
 
 
 def rate_delay(findings: Sequence[Finding], delay: Delay) -> Severity | None:

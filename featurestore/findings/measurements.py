@@ -535,7 +535,9 @@ def _measure_other_cause(finding: OtherCause, history: History, incidents: Seque
 def _examine_origin(rows: pd.DataFrame, periods: Sequence[tuple[datetime, datetime]]) -> OriginState:
     """Compare a callee's windows while its callers waited with its other windows."""
     slow = select_periods(rows, periods)
-    if slow.empty:
+    own_s = measure_latency(slow)
+    usual_s = measure_latency(rows.drop(slow.index))
+    if slow.empty or (own_s and usual_s and own_s < (1 + WINDOW_MIN_EFFECT) * usual_s):
         return OriginState.UNKNOWN
 
     def has_risen(column: str) -> bool:

@@ -6,7 +6,7 @@ Arrays have one value for each minute of a `Clock`.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from graphlib import CycleError, TopologicalSorter
 from typing import Final, NamedTuple
 
@@ -19,7 +19,7 @@ from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import to_floats, to_frame
 from featurestore.incidents.claims import ClaimedTime
 from featurestore.loss.traffic import MIN_SLOWDOWN, Clock, Traffic, find_usual, group_rows
-from featurestore.numeric.coincidence import coincides, measure_agreement
+from featurestore.numeric.coincidence import MIN_AGREEMENT, coincides, measure_agreement
 from featurestore.records.findings import identify_slow_callee
 from featurestore.records.hourly_loss import Claim
 from featurestore.records.impact import IMPACT
@@ -29,8 +29,10 @@ from pipeline.workload_names import WorkloadName
 _QUEUEING: Final = 2.0
 #: No request waits for calls that usually take this many times as long as it, both one by one and in total.
 _LONG_POLL: Final = 1.5
-#: Without durations, a slow period of the caller and one of the callee must share this much of their time.
-_MIN_AGREEMENT: Final = 0.7
+#: A rise is clear if it exceeds this many standard errors, assuming that the standard deviation of a call's duration
+#: is the second multiple of its mean. That allows for the long tails of queries.
+_CLEAR_Z: Final = 4.0
+_MAX_VARIATION: Final = 3.0
 #: The windows of a caller are no evidence about its neighbours while it waits for a callee.
 _WAITING_FOR_CALLEE: Final = Claim.REQUEST_TIME | Claim.EXPLAINED | Claim.NO_EVIDENCE
 
@@ -57,8 +59,7 @@ class Origin(NamedTuple):
 
     def find_address(self, caller: str) -> str:
         """Return the address of the first call that leaves a caller's namespace, or ""."""
-        prefix = f"{WorkloadName.parse(caller).namespace}/"
-        return next((call.address for call in self.calls if not call.callee.startswith(prefix)), "")
+        return next((call.address for call in self.calls if _is_foreign(caller, call)), "")
 
 
 class Call(NamedTuple):
@@ -106,12 +107,16 @@ class Callee:
 
     Args:
         traffic: Its measurements.
+        calls: The number of calls to it that all callers report.
         delays: The request time that it lost.
         waits: The waiting that it has lost.
     """
 
-    def __init__(self, traffic: Traffic, delays: Mapping[Origin, Floats], waits: Mapping[Origin, Floats]) -> None:
+    def __init__(
+        self, traffic: Traffic, calls: Floats, delays: Mapping[Origin, Floats], waits: Mapping[Origin, Floats]
+    ) -> None:
         self._traffic = traffic
+        self._requests = np.maximum(traffic.requests, calls)
         self._origins = list(dict.fromkeys([*delays, *waits]))
         self._delays_s = self._stack(delays)
         self._waits_s = self._stack(waits)
@@ -126,14 +131,15 @@ class Callee:
         """When it would have measured a delay itself."""
         return self._traffic.requests > 0
 
-    def measure_loss(self, duration_s: Floats) -> Floats:
-        """Return the request time that each origin can have cost calls of a total duration."""
-        stalled_s = self._waits_s.toarray() * self._traffic.scale_waiting(duration_s)
-        return np.asarray(np.maximum(self._delays_s.toarray(), stalled_s))
+    def measure_loss(self, times: "CallTimes") -> Floats:
+        """Return the request time that each origin can have cost one caller, by its share of the requests."""
+        share = np.where(times.count > 0, times.count / np.maximum(self._requests, 1e-9), 1.0).clip(max=1.0)
+        stalled_s = self._waits_s.toarray() * self._traffic.scale_waiting(times.duration_s, share)
+        return np.asarray(np.maximum(self._delays_s.toarray() * share, stalled_s))
 
-    def explain(self, rise_s: Floats, duration_s: Floats) -> dict[Origin, Floats]:
+    def explain(self, rise_s: Floats, times: "CallTimes") -> dict[Origin, Floats]:
         """Divide a caller's rise among the origins. If their loss is much smaller, each gets only its own."""
-        lost_s = self.measure_loss(duration_s)
+        lost_s = self.measure_loss(times)
         nearby_s = extend_by_window(self._traffic.clock, lost_s)
         total_s = nearby_s.sum(axis=0)
         shares = nearby_s / np.where(total_s > 0, total_s, np.inf)
@@ -146,12 +152,21 @@ def extend_by_window(clock: Clock, values: Floats) -> Floats:
     return np.asarray(ndimage.maximum_filter1d(values, 2 * clock.window_minutes + 1, axis=-1))
 
 
+def count_calls(clock: Clock, rows: pa.Table) -> Floats:
+    """Return the number of timed calls in some rows of `pipeline.schemas.CALLS`."""
+    is_timed = to_floats(rows["duration_s"]) >= 0
+    return clock.sum(clock.spread_windows(rows), np.where(is_timed, to_floats(rows["calls"]), 0.0))
+
+
 class CallTimes:
     """A caller's time in the calls to one callee.
 
     Attributes:
-        duration_s: That time, or 0 if it was not measured.
+        count: The number of calls that were timed.
+        duration_s: Their time.
         rise_s: The rise, as far as the caller's requests waited for it.
+        is_evidence: Whether the rise shows by itself that the callee was slow. It must exceed the noise, affect
+            most replicas of the caller, and not come from the caller's own lack of CPU, which slows its timers too.
 
     Args:
         rows: The rows of `pipeline.schemas.CALLS`.
@@ -161,35 +176,33 @@ class CallTimes:
 
     def __init__(self, rows: pa.Table, caller: Traffic, usual_s: Floats) -> None:
         clock = caller.clock
-        shares = clock.spread_windows(rows)
-        counts = to_floats(rows["calls"])
-        durations_s = to_floats(rows["duration_s"])
-        is_measured = (counts > 0) & (durations_s >= 0)
-        self._count = clock.sum(shares, np.where(is_measured, counts, 0.0))
-        self.duration_s = clock.sum(shares, np.where(is_measured, durations_s, 0.0))
+        self.count = count_calls(clock, rows)
+        self.duration_s = clock.sum(clock.spread_windows(rows), to_floats(rows["duration_s"])) * (self.count > 0)
         self.rise_s = np.zeros(clock.count)
-        if self.duration_s.any():
-            rise_s = self._measure_rise(caller, usual_s)
-            self.rise_s = rise_s * self._flag_awaited(rise_s, caller, usual_s)
-
-    def _measure_rise(self, caller: Traffic, usual_s: Floats) -> Floats:
-        """More calls of the usual duration, as in retries, are not the callee's delay."""
-        requests = caller.requests
-        is_calm = (caller.latency_s <= (1 + IMPACT.own_cause) * usual_s) & (self._count > 0)
-        usual_call_s = find_usual(self.duration_s * is_calm, self._count * is_calm)
-        usual_total_s = requests * find_usual(self.duration_s * is_calm, requests * is_calm)
-        rise_s = self.duration_s - np.maximum(self._count * usual_call_s, usual_total_s)
-        longest_s = _LONG_POLL * requests * find_usual(caller.latency_s, requests)
-        is_long_poll = (usual_call_s * requests > longest_s) & (usual_total_s > longest_s)
-        is_clear = (rise_s >= MIN_SLOWDOWN * usual_s) & (usual_total_s > 0) & ~is_long_poll
-        return np.asarray(np.where(is_clear, rise_s, 0.0))
-
-    def _flag_awaited(self, rise_s: Floats, caller: Traffic, usual_s: Floats) -> Mask:
-        """Flag each run of a rise that the caller's latency followed, even if a request's calls run in parallel."""
-        expected_s = rise_s * np.minimum(caller.requests / np.maximum(self._count, 1e-9), 1.0)
-        followed_s = np.clip(caller.latency_s - usual_s, 0.0, expected_s)
+        self.is_evidence = np.zeros(clock.count, bool)
+        if not self.duration_s.any():
+            return
+        is_calm = (caller.latency_s <= (1 + IMPACT.own_cause) * usual_s) & (self.count > 0)
+        usual_call_s = find_usual(self.duration_s * is_calm, self.count * is_calm)
+        usual_total_s = caller.requests * find_usual(self.duration_s * is_calm, caller.requests * is_calm)
+        longest_s = _LONG_POLL * caller.requests * find_usual(caller.latency_s, caller.requests)
+        is_long_poll = (usual_call_s * caller.requests > longest_s) & (usual_total_s > longest_s)
+        # More calls of the usual duration, as in retries, are not the callee's delay.
+        rise_s = self.duration_s - np.maximum(self.count * usual_call_s, usual_total_s)
+        rise_s *= (rise_s >= MIN_SLOWDOWN * usual_s) & (usual_total_s > 0) & ~is_long_poll
         run, _ = ndimage.label(rise_s > 0)
-        return np.asarray((2 * np.bincount(run, followed_s) >= np.bincount(run, expected_s))[run])
+
+        def sum_runs(values: Floats) -> Floats:
+            return np.asarray(np.bincount(run, values)[run], np.float64)
+
+        # The caller's latency must follow the rise, even if the calls of a request run in parallel.
+        expected_s = rise_s * np.minimum(caller.requests / np.maximum(self.count, 1e-9), 1.0)
+        followed_s = np.clip(caller.latency_s - usual_s, 0.0, expected_s)
+        self.rise_s = rise_s * (2 * sum_runs(followed_s) >= sum_runs(expected_s))
+        error_s = _MAX_VARIATION * np.sqrt(sum_runs(self.count * usual_call_s**2))
+        is_clear = sum_runs(self.rise_s) > _CLEAR_Z * error_s
+        is_starved = 2 * _QUEUEING * caller.stalled_s >= self.rise_s
+        self.is_evidence = is_clear & ~is_starved & caller.flag_most_slow(usual_s)
 
 
 class Inheritance(NamedTuple):
@@ -205,11 +218,17 @@ class Inheritance(NamedTuple):
 
 
 def follow_calls(
-    caller: Traffic, usual_s: Floats, left_s: Floats, calls: Mapping[Call, pa.Table], callees: Mapping[str, Callee]
+    name: str,
+    caller: Traffic,
+    usual_s: Floats,
+    left_s: Floats,
+    calls: Mapping[Call, pa.Table],
+    callees: Mapping[str, Callee],
 ) -> Inheritance:
     """Trace a caller's delay to its origins.
 
     Args:
+        name: The caller.
         caller: Its measurements.
         usual_s: The usual time of its requests.
         left_s: The delay that no cause on its own nodes explains.
@@ -221,44 +240,56 @@ def follow_calls(
     for call, rows in calls.items():
         times = CallTimes(rows, caller, usual_s)
         callee = callees.get(call.callee)
-        rise_s = times.rise_s
-        if callee and not times.duration_s.any():
-            rise_s = left_s * _flag_coinciding(caller.clock, left_s, usual_s, callee)
-        if not rise_s.any():
-            continue
-        in_calls_s += rise_s
-        parts = callee.explain(rise_s, times.duration_s) if callee else {}
-        # A caller that lacks CPU measures slow calls too.
-        rest_s = times.rise_s - sum(parts.values()) - _QUEUEING * caller.stalled_s
-        is_only_witness = ~callee.has_latency if callee else True
-        unknown = Origin(identify_slow_callee(call.callee).id, is_known=False)
-        unknown_s = (rise_s - sum(parts.values())) * (is_only_witness & (2 * rest_s > rise_s))
-        parts[unknown] = parts.get(unknown, 0.0) + unknown_s
+        parts = {}
+        in_calls_s += times.rise_s
+        if times.rise_s.any():
+            parts = _divide_rise(call, times, callee, is_foreign=_is_foreign(name, call))
+        elif callee and call.is_confirmed and not times.duration_s.any():
+            parts = callee.explain(left_s * _flag_coinciding(caller.clock, left_s, usual_s, callee, times), times)
         for origin, delay_s in parts.items():
             if delay_s.any():
                 delays[origin._replace(calls=(call, *origin.calls))] = delay_s
     return Inheritance(delays, in_calls_s)
 
 
-def _flag_coinciding(clock: Clock, left_s: Floats, usual_s: Floats, callee: Callee) -> Mask:
+def _is_foreign(caller: str, call: Call) -> bool:
+    return not call.callee.startswith(f"{WorkloadName.parse(caller).namespace}/")
+
+
+def _divide_rise(call: Call, times: CallTimes, callee: Callee | None, *, is_foreign: bool) -> dict[Origin, Floats]:
+    """Divide a rise among the callee's origins. The rest is the callee's own if nothing else can show its delay.
+
+    The sum for a foreign callee depends only on the caller's metrics, because the caller's team can see it.
+    """
+    rise_s = times.rise_s * times.is_evidence if is_foreign else times.rise_s
+    parts = callee.explain(rise_s, times) if callee else {}
+    rest_s = np.maximum(rise_s - sum(parts.values()), 0.0)
+    if callee and not is_foreign:
+        rest_s *= ~callee.has_latency
+    unknown = Origin(identify_slow_callee(call.callee).id, is_known=False)
+    parts[unknown] = parts.get(unknown, 0.0) + rest_s
+    return {origin: each if origin.is_known else each * times.is_evidence for origin, each in parts.items()}
+
+
+def _flag_coinciding(clock: Clock, left_s: Floats, usual_s: Floats, callee: Callee, times: CallTimes) -> Mask:
     """Flag the slow periods of a caller that began and ended with one of its callee."""
     clear_s = IMPACT.own_cause * usual_s
     is_slow = (left_s >= clear_s) & (usual_s > 0)
     run, _ = ndimage.label(is_slow)
-    of_callee = clock.list_periods(_QUEUEING * callee.measure_loss(np.zeros(clock.count)).sum(axis=0) > clear_s)
+    of_callee = clock.list_periods(_QUEUEING * callee.measure_loss(times).sum(axis=0) > clear_s)
     is_matched = [False]
     for period in clock.list_periods(is_slow).T[:, :, None]:
         is_lasting = np.ptp(period) > 60 * clock.window_minutes
-        fits = is_lasting and measure_agreement(period, of_callee) >= _MIN_AGREEMENT
+        fits = is_lasting and measure_agreement(period, of_callee) >= MIN_AGREEMENT
         is_matched.append(bool(fits and coincides(period, of_callee)))
     return np.asarray(np.array(is_matched)[run])
 
 
 def merge_paths(delays: Mapping[Origin, Floats]) -> dict[Origin, Floats]:
     """Add up the delay that comes from one origin on several paths, and keep the path that has most of it."""
-    by_id = defaultdict[str, list[Origin]](list)
+    by_id = defaultdict[tuple[str, str], list[Origin]](list)
     for origin in delays:
-        by_id[origin.id].append(origin)
+        by_id[origin.id, origin.uncounted].append(origin)
     merged = {}
     for origins in by_id.values():
         main = max(origins, key=lambda origin: delays[origin].sum())
@@ -267,10 +298,10 @@ def merge_paths(delays: Mapping[Origin, Floats]) -> dict[Origin, Floats]:
 
 
 def list_call_claims(windows: pa.Table, calls: pa.Table) -> list[ClaimedTime]:
-    """Claim the times in which most of a clear slowdown was spent in calls, and the caller did not lack CPU.
+    """Claim the times in which most of a clear slowdown was spent in calls, to callees that were slow.
 
     Args:
-        windows: Rows of `pipeline.schemas.WINDOWS`, with at least those of the callers.
+        windows: Rows of `pipeline.schemas.WINDOWS`, with at least those of the callers and the callees.
         calls: Rows of `pipeline.schemas.CALLS` in the same period.
     """
     if not len(windows) or not len(calls):
@@ -278,18 +309,26 @@ def list_call_claims(windows: pa.Table, calls: pa.Table) -> list[ClaimedTime]:
     clock = Clock(windows)
     windows = windows.combine_chunks()
     windows_of = group_rows(windows, "workload")
-    claims: list[ClaimedTime] = []
+
+    def read_traffic(name: str) -> tuple[Traffic, Floats]:
+        traffic = Traffic(clock, windows.take(windows_of[name]))
+        return traffic, traffic.requests * find_usual(traffic.latency_s, traffic.requests)
+
+    claims = []
     for name, own_calls in sorted(index_calls(calls).items()):
-        claims += _claim_waiting(name, Traffic(clock, windows.take(windows_of[name])), list(own_calls.values()))
+        caller, usual_s = read_traffic(name)
+        waited_s = np.zeros(clock.count)
+        for call, rows in own_calls.items():
+            times = CallTimes(rows, caller, usual_s)
+            if times.is_evidence.any():
+                callee, callee_usual_s = read_traffic(call.callee)
+                callee_delay_s = extend_by_window(clock, callee.latency_s - callee_usual_s)
+                is_agreed = (callee.requests == 0) | (_QUEUEING * callee_delay_s >= times.rise_s)
+                waited_s += times.rise_s * (times.is_evidence & is_agreed)
+        excess_s = caller.latency_s - usual_s
+        is_waiting = (excess_s > IMPACT.own_cause * usual_s) & (2 * waited_s > excess_s)
+        claims += [
+            ClaimedTime("", name, since, until, _WAITING_FOR_CALLEE)
+            for since, until in clock.list_periods(is_waiting).T.tolist()
+        ]
     return claims
-
-
-def _claim_waiting(name: str, caller: Traffic, calls: Sequence[pa.Table]) -> Iterator[ClaimedTime]:
-    if not caller.requests.any():
-        return
-    usual_s = caller.requests * find_usual(caller.latency_s, caller.requests)
-    rise_s = sum(CallTimes(rows, caller, usual_s).rise_s for rows in calls) - _QUEUEING * caller.stalled_s
-    excess_s = caller.latency_s - usual_s
-    is_waiting = (excess_s > IMPACT.own_cause * usual_s) & (2 * rise_s > excess_s)
-    for since, until in caller.clock.list_periods(is_waiting).T.tolist():
-        yield ClaimedTime("", name, since, until, _WAITING_FOR_CALLEE)

@@ -6,6 +6,7 @@ stage also counts each victim's traffic, to which its impact refers, and gives f
 delayed the service most at the time. It fits nothing, so it runs after each collection.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final
@@ -17,12 +18,13 @@ import pyarrow.compute as pc
 from numpy.lib.stride_tricks import sliding_window_view
 
 from featurestore.array_types import Floats, Mask
-from featurestore.arrow_conversion import to_floats, to_frame, to_mask
+from featurestore.arrow_conversion import to_floats, to_frame, to_mask, to_micros
 from featurestore.loss.attribution import join_rows
 from featurestore.loss.calls import (
     Call,
     Callee,
     Origin,
+    count_calls,
     extend_by_window,
     follow_calls,
     index_calls,
@@ -38,6 +40,7 @@ from featurestore.records.findings import Subject, identify_row, identify_slow_c
 from featurestore.records.hourly_loss import HOURLY_LOSS, SERVICES, SUBJECT, Remainder, floor_hour
 from featurestore.records.impact import IMPACT, Spell
 from featurestore.verdict_rules import select_shared_causes
+from pipeline.node_timeline import SETTLED_S
 from pipeline.schemas import MAX_RATIO
 
 #: The known causes are estimates, so they explain at most this share of a block's latency.
@@ -52,6 +55,7 @@ _MIN_FAILURES: Final = 5
 _ESTIMATES: Final = {Remainder.OWN_LOAD_FIT: Cause.OWN_LOAD, Remainder.BACKEND_FIT: Cause.SHARED_BACKEND}
 #: These causes say only that a workload was slow. For its callers, it is the origin of their delay.
 _NO_KNOWN_REASON: Final = (Cause.SHARED_BACKEND, Cause.UNEXPLAINED)
+_EXITS: Final = ("kills", "evictions", "restarts", "node_losses")
 _KEY: Final = [*SUBJECT, "resource", "origin"]
 
 
@@ -83,7 +87,9 @@ def measure_services(
     windows_of = group_rows(windows, "workload")
     loss_of = group_rows(loss, "victim")
     calls_of = {} if calls is None else index_calls(calls)
-    called = windows_of.keys() & {call.callee for own in calls_of.values() for call in own}
+    called = defaultdict[str, Floats](lambda: np.zeros(clock.count))
+    for call, rows in (each for own in calls_of.values() for each in own.items() if each[0].callee in windows_of):
+        called[call.callee] += count_calls(clock, rows)
     serving = windows["workload"].filter(pc.greater(windows["requests"], 0)).unique().to_pylist()
     is_harm = pc.field("cause").isin([cause.value for cause in Cause]) & pc.field("last_seen").is_valid()
     harmed = loss.filter(is_harm)["victim"].unique().to_pylist()
@@ -93,7 +99,7 @@ def measure_services(
         return _Workload(name, Traffic(clock, windows.take(windows_of[name])), loss.take(loss_of[name]))
 
     # In a circle of calls, one caller comes before its callee, and sees only the causes on that callee's nodes.
-    callees = {name: load(name).to_callee() for name in called}
+    callees = {name: load(name).to_callee(count) for name, count in called.items()}
     parts: list[dict[str, Any]] = []
     for name in sort_callees_first(measured, calls_of):
         workload = load(name)
@@ -104,7 +110,7 @@ def measure_services(
         workload.divide_delay(own_revisions, is_related_busy, calls_of.get(name, {}), callees)
         parts += workload.describe()
         if name in called:
-            callees[name] = workload.to_callee()
+            callees[name] = workload.to_callee(called[name])
     rows = join_rows(map(pd.DataFrame, parts), SERVICES)
     return rows.filter(pc.field("hour") >= floor_hour(since))
 
@@ -197,7 +203,7 @@ class _Workload:
         """Set the inherited delay and that of rollouts. Return the further time that was spent in slow calls."""
         excess_s = self._latency_s - self._usual_s
         left_s = np.maximum(excess_s - of_others_s, 0.0)
-        offers, in_calls_s = follow_calls(self._traffic, self._usual_s, left_s, calls, callees)
+        offers, in_calls_s = follow_calls(self._name, self._traffic, self._usual_s, left_s, calls, callees)
         self._inherited = _limit_delays({origin: each for origin, each in offers.items() if origin.is_known}, left_s)
         self._delays[Cause.ROLLOUT] = self._measure_rollouts(revisions, sum(self._inherited.values(), of_others_s))
         explained_s = self._sum_explained(of_others_s)
@@ -224,8 +230,8 @@ class _Workload:
             if delay_s.any():
                 yield self._describe_delay(names, delay_s)
 
-    def to_callee(self) -> Callee:
-        """Return the loss that its callers can inherit, as far as it is known yet."""
+    def to_callee(self, calls: Floats) -> Callee:
+        """Return the loss that its callers can inherit, as far as it is known, given the number of their calls."""
         delays = {origin._replace(uncounted=""): delay_s for origin, delay_s in self._inherited.items()}
         delays[Origin(identify_slow_callee(self._name).id, is_known=False)] = self._unknown_s
         for cause, delay_s in self._delays.items():
@@ -234,8 +240,15 @@ class _Workload:
         waits = {}
         for origin, is_selected in self._group_findings().items():
             delays[origin] = self._sum_loss("request_s", is_selected)
-            waits[origin] = self._sum_loss("wait_s", is_selected)
-        return Callee(self._traffic, delays, waits)
+            waits[origin] = self._sum_loss("wait_s", is_selected) + self._estimate_downtime(is_selected)
+        return Callee(self._traffic, calls, delays, waits)
+
+    def _estimate_downtime(self, is_selected: Mask) -> Floats:
+        """Count a pod as waiting all the time from its exit until its successor has settled."""
+        has_exit = sum(np.nan_to_num(to_floats(self._loss[name])) for name in _EXITS) > 0
+        exit_s = to_micros(self._loss["last_seen"])[is_selected & has_exit] / 1e6
+        seconds = np.full(len(exit_s), float(SETTLED_S))
+        return self._clock.sum(self._clock.spread(exit_s, seconds), seconds)
 
     def _group_findings(self) -> dict[Origin, Mask]:
         """Flag the rows of each finding that the other sources have measured."""

@@ -1,7 +1,7 @@
 """Spread windows over minutes, and find the usual values. Arrays have one value for each minute of a `Clock`."""
 
 from collections import defaultdict
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import cached_property
 from typing import Final
 
@@ -14,6 +14,7 @@ from featurestore.array_types import Floats, Ints, Mask
 from featurestore.arrow_conversion import to_floats, to_frame, to_micros
 from featurestore.numeric.minutes import MINUTES_PER_HOUR, MinuteShares, spread_evenly, to_minute
 from featurestore.records.hourly_loss import floor_hour
+from featurestore.records.impact import IMPACT
 from featurestore.windows.panel.panel import is_plausible_latency
 from pipeline.schemas import MAX_RATIO
 
@@ -24,6 +25,8 @@ MIN_SLOWDOWN: Final = 0.1
 _BLOCK_LENGTHS: Final = (10, 5, 2, 1)
 _MIN_BLOCKS: Final = 12
 _MINUTES_PER_DAY: Final = 24 * MINUTES_PER_HOUR
+#: One of two replicas is not most of them, even if it gets a few more requests.
+_MOST: Final = 0.6
 #: Without pressure metrics, a pod may be waiting if its node is this busy.
 _FULL_NODE: Final = 0.9
 
@@ -85,17 +88,18 @@ def sum_hours(values: Floats) -> Floats:
 
 
 def find_usual(total: Floats, count: Floats) -> Floats:
-    """Return the median of total / count in the day up to each minute's hour, or in the first day."""
+    """Return the usual total / count in the day up to each minute's hour, or in the first day."""
     span = np.ptp(np.flatnonzero(count)) + 1 if count.any() else 0
     length = next((each for each in _BLOCK_LENGTHS if span >= _MIN_BLOCKS * each), 1)
+    quantile = IMPACT.choose_quantile(timedelta(minutes=int(span)))
     blocks_per_hour = MINUTES_PER_HOUR // length
     blocks_per_day = _MINUTES_PER_DAY // length
     block_totals, block_counts = (each.reshape(-1, length).sum(axis=1) for each in (total, count))
     means = pd.Series(block_totals / np.where(block_counts > 0, block_counts, np.nan))
-    medians = means.rolling(blocks_per_day, min_periods=1).median().to_numpy(copy=True)
-    end_of_first_day = min(int(np.argmax(block_counts > 0)) + blocks_per_day, len(medians)) - 1
-    medians[:end_of_first_day] = medians[end_of_first_day]
-    hourly = np.nan_to_num(medians[blocks_per_hour - 1 :: blocks_per_hour])
+    usual = means.rolling(blocks_per_day, min_periods=1).quantile(quantile).to_numpy(copy=True)
+    end_of_first_day = min(int(np.argmax(block_counts > 0)) + blocks_per_day, len(usual)) - 1
+    usual[:end_of_first_day] = usual[end_of_first_day]
+    hourly = np.nan_to_num(usual[blocks_per_hour - 1 :: blocks_per_hour])
     return np.asarray(np.repeat(hourly, MINUTES_PER_HOUR))
 
 
@@ -134,12 +138,20 @@ class Traffic:
         """The time for which its pods ran."""
         return self.sum(self.read("seconds"))
 
-    def scale_waiting(self, request_s: Floats) -> Floats:
-        """Return how many requests a second of waiting can delay, given their total time.
+    def scale_waiting(self, request_s: Floats, share: Floats | float = 1.0) -> Floats:
+        """Return how many of some requests a second of waiting can delay, given their total time and their share.
 
-        By Little's law, that is their time over that of the pods, but at least the one that has to wait.
+        By Little's law, that is their time over that of the pods. At least one of all requests has to wait.
         """
-        return np.asarray(np.maximum(request_s / np.where(self.pod_s > 0, self.pod_s, np.inf), 1.0))
+        return np.asarray(np.maximum(request_s / np.where(self.pod_s > 0, self.pod_s, np.inf), share))
+
+    def flag_most_slow(self, usual_s: Floats) -> Mask:
+        """Flag the minutes in which the replicas with most of the requests were slow, given their usual time."""
+        minute = (to_micros(self.windows["time"]) // 60_000_000 - self.clock.first).clip(0, self.clock.count - 1)
+        requests = self.read("requests")
+        expected_s = requests * (usual_s / np.where(self.requests > 0, self.requests, np.inf))[minute]
+        is_slow = self.read("latency_sum_s") > (1 + MIN_SLOWDOWN) * expected_s
+        return self.sum(requests * is_slow) > _MOST * self.requests
 
     @cached_property
     def stalled_s(self) -> Floats:

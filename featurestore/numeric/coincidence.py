@@ -15,6 +15,8 @@ from featurestore.array_types import Floats
 
 #: Windows are up to this long, so a slowdown can appear to begin this much before its cause, or to end after it.
 MARGIN_S: Final = 300.0
+#: Two periods begin and end together if `measure_agreement` reaches this value.
+MIN_AGREEMENT: Final = 0.7
 #: The margin covers at most this share of the pause between two periods.
 _MARGIN_OF_PAUSE: Final = 1 / 8
 #: A slowdown happens only during some periods if they cover this share of its time. The rest allows for noise.

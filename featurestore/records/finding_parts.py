@@ -29,7 +29,7 @@ class OriginState(StrEnum):
     THROTTLED = "throttled"
     #: It became slow at a rollout that is not confirmed as the cause.
     ROLLED_OUT = "rolled_out"
-    #: It has no windows, as an external backend.
+    #: It has no windows, as an external backend, or they show its usual latency.
     UNKNOWN = "unknown"
 
 

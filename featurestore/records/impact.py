@@ -21,6 +21,9 @@ class ImpactThresholds:
     """All thresholds of harm.
 
     Attributes:
+        usual_quantile: The usual latency is the median of the means of blocks of time. In a history that is shorter
+            than `short_history`, a few incidents can fill most of the time, so it is this quantile instead.
+        short_history: See `usual_quantile`.
         critical: The impact, in latency, from which a problem is critical.
         warning: The impact from which it is a warning.
         info: The impact from which it is listed.
@@ -45,6 +48,8 @@ class ImpactThresholds:
         min_fix: In the second case, it must still remove this share of the problem's harm.
     """
 
+    usual_quantile: float = 0.25
+    short_history: timedelta = timedelta(hours=2)
     critical: float = 1.0
     warning: float = 0.1
     info: float = 0.05
@@ -66,6 +71,10 @@ class ImpactThresholds:
     fix_of_problem: float = 0.1
     fix_of_victim: float = 1 / 3
     min_fix: float = 0.02
+
+    def choose_quantile(self, history: timedelta) -> float:
+        """Return the quantile that gives the usual latency in a history of some length."""
+        return self.usual_quantile if history < self.short_history else 0.5
 
 
 IMPACT: Final = ImpactThresholds()

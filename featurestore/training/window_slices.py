@@ -108,7 +108,8 @@ def read_claims(con: DuckDBPyConnection, cluster: str, period: Period) -> list[C
     claims = list_claims(incident_queries.read_incidents(con, cluster, period.since, period.until), period)
     calls = queries.read_calls(con, cluster, period.since, period.until).filter(pc.field("duration_s") > 0)
     if len(calls):
-        windows = window_queries.read_workloads(con, cluster, period, calls["caller"].unique().to_pylist())
+        involved = {*calls["caller"].unique().to_pylist(), *calls["callee"].unique().to_pylist()}
+        windows = window_queries.read_workloads(con, cluster, period, involved)
         claims += list_call_claims(windows, calls)
     return claims
 

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from featurestore.findings.acceptance import identify_acceptance, list_accepted
 from featurestore.findings.impact import Delay, Group, identify_group, measure_delays
 from featurestore.findings.problems.grouping import list_suspects
+from featurestore.numeric.coincidence import MARGIN_S
 from featurestore.records.causes import CAUSES, Cause
 from featurestore.records.finding_parts import Severity
 from featurestore.records.findings import Dependency, Finding, Findings
@@ -206,8 +207,10 @@ class _Watch:
     def _find_occurrence(self, findings: Sequence[Finding], at: datetime) -> tuple[Finding, Incident | None]:
         """Return the finding that had an incident at a time, or else the most urgent one."""
         for finding in findings:
+            # Inherited delay is dated by the window.
+            rounding = _ROUNDING + timedelta(seconds=MARGIN_S * isinstance(finding, Dependency))
             for incident in (self.incidents[name] for name in finding.incidents if name in self.incidents):
-                if incident.start < at <= incident.last_seen + _ROUNDING:
+                if incident.start < at <= incident.last_seen + rounding:
                     return finding, incident
         return findings[0], None
 

@@ -19,7 +19,14 @@ from featurestore.findings.impact import is_only_estimated
 from featurestore.findings.problems.titles import write_title
 from featurestore.findings.ranking import shorten_names
 from featurestore.findings.states import SHOWN_FOR
-from featurestore.numeric.coincidence import MARGIN_S, coincides, happens_only_during, measure_agreement, to_periods
+from featurestore.numeric.coincidence import (
+    MARGIN_S,
+    MIN_AGREEMENT,
+    coincides,
+    happens_only_during,
+    measure_agreement,
+    to_periods,
+)
 from featurestore.records.causes import CAUSES, Cause, Scope
 from featurestore.records.finding_parts import ActionKind, OriginState
 from featurestore.records.findings import (
@@ -76,7 +83,11 @@ def _find_slowdown(finding: Dependency, others: Iterable[Finding]) -> Finding | 
     minutes = _list_minutes(finding.periods)
     for other in (each for each in others if isinstance(each, ServiceSlowdown | SlowRollout)):
         is_candidate = other.victim == finding.path[-1] and other.cause in causes and not other.is_background
-        if is_candidate and len(minutes & _list_minutes(other.periods)) > _TOGETHER * len(minutes):
+        if (
+            is_candidate
+            and not other.is_consequence
+            and len(minutes & _list_minutes(other.periods)) > _TOGETHER * len(minutes)
+        ):
             return other
     return None
 
@@ -128,7 +139,7 @@ class _Causes:
         """Return the problem that began and ended with some slow periods, or ""."""
         active = self._list_starved() | {name: to_periods(times) for name, times in self._slowdowns.items()}
         agreements = {name: measure_agreement(slow, periods) for name, periods in active.items()}
-        fitting = [name for name in active if agreements[name] >= _TOGETHER and coincides(slow, active[name])]
+        fitting = [name for name in active if agreements[name] >= MIN_AGREEMENT and coincides(slow, active[name])]
         return max(fitting, key=agreements.__getitem__, default="")
 
     def _list_starved(self) -> dict[str, Floats]:

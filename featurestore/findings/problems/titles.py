@@ -42,8 +42,16 @@ from pipeline.workload_names import FOREIGN_WORKLOAD
 
 #: Seconds of waiting per second of CPU time.
 WAIT_UNIT: Final = "s per CPU second"
+#: The next step for a callee that was slow for no known reason.
+CALLEE_ADVICE: Final = {
+    OriginState.NOT_SHORT: "Look inside {} for locks, slow queries, slow backends or a change at those times.",
+    OriginState.SHORT: "Find what keeps the node of {} busy, and compare its requests with its usage.",
+    OriginState.ROLLED_OUT: "Check what the last rollout of {} changed.",
+    OriginState.THROTTLED: "Review the CPU limit of {}.",
+    OriginState.UNKNOWN: "Ask the owner of {} why it answered slowly at those times.",
+}
 _ORIGIN_STATES: Final = {
-    OriginState.NOT_SHORT: "which was slow although its node was not short",
+    OriginState.NOT_SHORT: "which was slow although its node was not short of resources",
     OriginState.SHORT: "which was slow while its node was busy",
     OriginState.ROLLED_OUT: "which was slow after a rollout that is not confirmed as the cause",
     OriginState.THROTTLED: "which was slow while its CPU limit throttled it",

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from typing import Final
 
+from featurestore.findings.problems.titles import CALLEE_ADVICE
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import ActionKind, OriginState
 from featurestore.records.findings import (
@@ -38,7 +39,7 @@ _ADVICE: Final = {
         "Review the CPU limits of {victims}; no safe change was found.",
         "Its latency rises while a limit throttles it.",
     ),
-    Cause.SLOW_NODE: (ActionKind.DRAIN_NODE, "Examine {nodes}, but do not drain it yet.", drain_node.REASON),
+    Cause.SLOW_NODE: (ActionKind.DRAIN_NODE, "Examine {nodes}, but do not drain anything yet.", drain_node.REASON),
     Cause.OVERCOMMITTED_NODE: (
         ActionKind.CORRECT_REQUESTS,
         "Move pods off {nodes}, or add nodes.",
@@ -79,13 +80,6 @@ _ADVICE: Final = {
         "Look for a disk, network link or backend that {victims} shares with other workloads.",
         "Latency rises while another workload is busy on any node, so moving pods will not help.",
     ),
-}
-_CALLEE_ADVICE: Final = {
-    OriginState.NOT_SHORT: "Look inside {} for locks, slow queries, slow backends or a change at those times.",
-    OriginState.SHORT: "Find what keeps the node of {} busy, and compare its requests with its usage.",
-    OriginState.ROLLED_OUT: "Check what the last rollout of {} changed.",
-    OriginState.THROTTLED: "Review the CPU limit of {}.",
-    OriginState.UNKNOWN: "Ask the owner of {} why it answered slowly at those times.",
 }
 
 
@@ -186,7 +180,7 @@ def _advise_examination(
 def _advise_on_callee(state: PlanState, worst: Dependency, findings: Sequence[Finding]) -> Option:
     """Point to the origin of inherited delay. A team learns nothing about one that is not its own."""
     *callers, origin = show_path(worst.path, worst.address, lambda name: not state.is_foreign(name))
-    title = _CALLEE_ADVICE[worst.origin_state if origin == worst.path[-1] else OriginState.UNKNOWN].format(origin)
+    title = CALLEE_ADVICE[worst.origin_state if origin == worst.path[-1] else OriginState.UNKNOWN].format(origin)
     reason = f"The calls of {callers[-1]} to it took longer. More replicas of the callers would only wait as well."
     shares = {finding.subject: 1.0 for finding in findings}
     return Option(ActionKind.CHECK_BACKEND, title, Draft(state), shares, is_predicted=False, reason=reason)

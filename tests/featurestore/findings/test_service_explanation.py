@@ -25,7 +25,7 @@ def explain(pair=(), details=(), victim=(), **others):
 def test_a_noisy_neighbour_is_explained():
     result = explain()
     assert all(text in result["observations"] for text in ("36 h", "disk usage"))
-    assert "service mesh" in result["missing"]
+    assert "call each other" in result["missing"]
     assert explain(knows_calls=True)["missing"] == ""
 
 
@@ -98,7 +98,7 @@ def test_estimate_has_its_interval_and_says_what_the_probability_means():
             {"victim": {"replicas": 1}},
             {"victim": {"replicas": 1}, "pair": {"reason": "busy_everywhere", "probability": None}},
         ),
-        ("missing", "service mesh", {}, {"pair": {"aggressor": "cart"}}),
+        ("missing", "call each other", {}, {"pair": {"aggressor": "cart"}}),
     ],
 )
 def test_sentence_appears_only_if_it_is_true(key, phrase, with_it, without_it):

@@ -132,3 +132,38 @@ def test_the_fits_do_not_see_a_caller_that_only_waits(pressure: float, is_claime
     claims = list_call_claims(*convert(pods, [call(API, DATABASE, step(10, 50))]))
     spell = (API, TIMES[180].timestamp(), TIMES[210].timestamp())
     assert [(each.workload, each.since, each.until) for each in claims] == is_claimed * [spell]
+
+
+def test_noise_in_few_calls_accuses_no_backend() -> None:
+    each_ms = 10 * np.random.default_rng(1).lognormal(0, 1, (360, 5)).mean(axis=1)
+    caller = pod(API, each_ms + 2).assign(requests=5.0, latency_sum_s=0.005 * (each_ms + 2))
+    calls = call(API, DATABASE, each_ms, 5 / 600)
+    assert inherit([caller, pod(DATABASE)], [calls])["request_s"].sum() < 0.02 * caller["latency_sum_s"].sum()
+
+
+def test_one_slow_replica_neither_accuses_its_callee_nor_is_hidden_from_the_fits() -> None:
+    pods = [pod(API, step(20, 100)), pod(API, step(20, 20)).assign(pod="second"), pod(DATABASE)]
+    calls = [call(API, DATABASE, step(10, 50), 2)]
+    assert inherit(pods, calls).empty
+    assert list_call_claims(*convert(pods, calls)) == []
+
+
+def test_a_small_caller_inherits_only_its_share_of_a_known_cause() -> None:
+    pods = [pod(FRONT, step(25, 425)), pod(API, step(20, 30)).assign(requests=60_000.0)]
+    pods[1]["latency_sum_s"] *= 100
+    rows = inherit(pods, [call(FRONT, API, step(21, 421))], {"victim": API, "request_s": 0.01 * 100 * REQUESTS})
+    assert rows["request_s"].sum() == pytest.approx(0.01 * REQUESTS)
+
+
+def test_the_callers_of_a_killed_database_inherit_from_the_kill() -> None:
+    down = range(180, 185)
+    pods = [pod(API, step(20, 520, down)), pod(DATABASE)]
+    kill = {"victim": DATABASE, "resource": "memory", "kills": 1.0, "last_seen": START + 3 * HOUR, "minutes": None}
+    rows = inherit(pods, [call(API, DATABASE, step(10, 510, down))], kill)
+    assert rows.set_index("aggressor")["request_s"].to_dict() == pytest.approx({HOG: 0.5 * 600 * 5})
+
+
+@pytest.mark.parametrize("of_callee", [[], [pod("data/deployment/api", step(20, 20))]])
+def test_a_call_to_another_namespace_does_not_show_whether_the_callee_exists(of_callee: list[pd.DataFrame]) -> None:
+    rows = inherit([pod(FRONT, step(25, 65)), *of_callee], [call(FRONT, "data/deployment/api", step(21, 61))])
+    assert rows["request_s"].sum() == pytest.approx(0.04 * REQUESTS)
