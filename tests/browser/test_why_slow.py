@@ -45,9 +45,9 @@ def ask(since: str, until: str, workload: str = "shop/cart") -> dict[str, str]:
 @pytest.mark.parametrize(
     ("since", "until", "mean_s", "cause", "lost_s", "severities"),
     [
-        ("12:00", "12:10", 0.06, "neighbours", 6000 * 0.08, ["critical"]),
+        ("12:00", "12:10", 0.06, "neighbours", 6000 * 0.08, ["warning"]),  # +200 % for 10 of 60 minutes
         ("12:30", "12:50", 0.02, None, 0, []),
-        ("15:30", "15:40", 0.04, "rollout", 12_000 * 0.02, ["critical"]),
+        ("15:30", "15:40", 0.04, "rollout", 12_000 * 0.02, ["warning"]),  # +100 % for 58 of 60 minutes
         ("18:00", "18:10", None, None, 0, []),
     ],
 )

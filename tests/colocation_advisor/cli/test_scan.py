@@ -218,7 +218,7 @@ def test_short_history_without_findings_says_so_at_the_top(scan: Scan) -> None:
 
 @pytest.mark.parametrize(
     ("case", "action", "note"),
-    [("one-node", "dedicate_nodes", "one node"), ("one-replica", "separate", "mesh"),
+    [("one-node", "dedicate_nodes", "one node"), ("one-replica", "separate", "metrics of calls"),
      ("no-owners", "dedicate_nodes", "kube-state-metrics")],
 )  # fmt: skip
 def test_incomplete_cluster_gives_the_finding_and_says_what_is_missing(
