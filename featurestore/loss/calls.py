@@ -107,7 +107,7 @@ class Callee:
 
     Args:
         traffic: Its measurements.
-        calls: The number of calls to it that all callers report.
+        calls: The number of confirmed calls to it.
         delays: The request time that it lost.
         waits: The waiting that it has lost.
     """

@@ -89,7 +89,8 @@ def measure_services(
     calls_of = {} if calls is None else index_calls(calls)
     called = defaultdict[str, Floats](lambda: np.zeros(clock.count))
     for call, rows in (each for own in calls_of.values() for each in own.items() if each[0].callee in windows_of):
-        called[call.callee] += count_calls(clock, rows)
+        # A forged call must not lower the share of the true callers.
+        called[call.callee] += count_calls(clock, rows) * call.is_confirmed
     serving = windows["workload"].filter(pc.greater(windows["requests"], 0)).unique().to_pylist()
     is_harm = pc.field("cause").isin([cause.value for cause in Cause]) & pc.field("last_seen").is_valid()
     harmed = loss.filter(is_harm)["victim"].unique().to_pylist()

@@ -167,3 +167,10 @@ def test_the_callers_of_a_killed_database_inherit_from_the_kill() -> None:
 def test_a_call_to_another_namespace_does_not_show_whether_the_callee_exists(of_callee: list[pd.DataFrame]) -> None:
     rows = inherit([pod(FRONT, step(25, 65)), *of_callee], [call(FRONT, "data/deployment/api", step(21, 61))])
     assert rows["request_s"].sum() == pytest.approx(0.04 * REQUESTS)
+
+
+def test_a_forged_caller_does_not_change_what_the_true_callers_inherit() -> None:
+    pods = [pod(FRONT, step(25, 65)), pod(API, step(20, 60))]
+    forged = call("evil/deployment/forger", API, 1, 1000).assign(is_confirmed=False)
+    rows = inherit(pods, [call(FRONT, API, step(21, 61)), forged], {"victim": API, "request_s": 720.0})
+    assert rows["request_s"].to_dict() == pytest.approx({FRONT: 0.04 * REQUESTS})
