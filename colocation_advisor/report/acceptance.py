@@ -51,4 +51,4 @@ def describe_subject(subject: Subject, names: Names) -> str:
         return f"{victim} runs short of {SharedResource(subject.kind).label} {cause}"
     if aggressor:
         return f"{victim} is slowed down by {aggressor}"
-    return f"{victim} is slowed down or loses pods without a known culprit"
+    return f"{victim} is slowed down or loses pods without a known culprit on its own node"

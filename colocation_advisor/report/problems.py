@@ -70,6 +70,8 @@ def outline_problems(
             remedy = Item("Advice", CALLEE_ADVICE[origin.origin_state].format(names[origin.path[-1]]))
         if origin.receipt and not step:
             remedy = Item(remedy.label, remedy.text + _describe_callers_gain(origin, members, names))
+        if step and worst.is_consequence:
+            remedy = Item(f"{remedy.label} for the possibly related problem", remedy.text)
         first = first_with_action.setdefault(problem.action, problem)
         if step and first is not problem:
             subject = join_workloads(first.culprits or first.victims, names, 1)

@@ -499,7 +499,7 @@ class ComparedOption(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         title: What to do, in one sentence.
         gain_share: The share of the lost time that it wins back.
-        gain_s_per_day: The request time that it wins back.
+        gain_s_per_day: The request time that it wins back, for the victims and their callers.
         gain_range_s_per_day: A low and a high estimate of that time.
         latency_gain: The share by which the mean latency of all services falls. Only the forecast predicts it.
         nodes: The number of nodes that it adds, less those that it removes.

@@ -60,7 +60,9 @@ def _describe_option(state: PlanState, option: Option, harms: Sequence[Finding])
     if option.is_predicted and harms and all(is_cpu_wait(each) and not is_disruptive(each) for each in incidents):
         share = _measure_share(option, harms)
     if option.is_predicted and not incidents:  # How often an incident would recur is unknown.
-        gains = [(option.shares[each.subject] * lost_seconds(each), *_read_interval(each)) for each in resolved]
+        for each in resolved:
+            lost_s = lost_seconds(each) + (each.callers_cost_s_per_day or 0.0)
+            gains.append((option.shares[each.subject] * lost_s, *_read_interval(each)))
     gain_s = sum(seconds for seconds, _, _ in gains)
     low_s = sum(seconds * low for seconds, low, _ in gains)
     high_s = sum(seconds * high for seconds, _, high in gains)
