@@ -286,7 +286,7 @@ def _list_parts_of_large_harm(delays: Mapping[Group, Delay]) -> list[Group]:
     """Return the main parts of a victim's background if it adds up to `ImpactThresholds.large_harm`."""
     parts = list(delays.values())
     minutes, position = np.unique(np.concatenate([each.minutes for each in parts]), return_inverse=True)
-    lost_s = np.bincount(position, np.concatenate([each.lost_s for each in parts]))
+    lost_s = np.bincount(position, np.concatenate([each.lost_s for each in parts])).astype(np.float64)
     total = dataclasses.replace(parts[0], minutes=minutes, lost_s=lost_s)
     if not total.usual.has_enough_requests:
         return []

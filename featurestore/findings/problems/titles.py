@@ -83,11 +83,11 @@ def write_title(problem: Problem, findings: Sequence[Finding], names: Names) -> 
     # The origin of a dependency was slow for an unknown reason.
     cause = Cause.UNEXPLAINED if problem.cause is Cause.DEPENDENCY else problem.cause
     origin = _name_origin(worst) if worst.cause is cause else CAUSES[cause].name
-    victims = list(dict.fromkeys(finding.victim for finding in findings))
-    sentence = _fill_sentence(whole, cause, victims, problem.nodes, origin, names)
+    harmed = list(dict.fromkeys(finding.victim for finding in findings))
+    sentence = _fill_sentence(whole, cause, harmed, problem.nodes, origin, names)
     if problem.suspects:
         sentence += f" (suspect: {join_workloads(problem.suspects, names, 2)})"
-    n_callers = len(problem.victims) - len(victims)
+    n_callers = len(problem.victims) - len(harmed)
     callers = f"; {count_noun(n_callers, 'caller')} waited" if n_callers else ""
     return f"{sentence}: {describe_effect(whole)}{callers}."
 
