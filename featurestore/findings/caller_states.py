@@ -18,7 +18,7 @@ _FIXED_AT_ORIGIN: Final = "The workload that it waited for has been fixed."
 def follow_origins(findings: Findings, history: History, earlier: Mapping[str, Finding]) -> Findings:
     """Update the linked dependencies, given the states of all other findings and the last result by ID."""
     by_id = {finding.id: finding for finding in findings.all_causes}
-    causes = []
+    causes: list[Finding] = []
     for finding in findings.all_causes:
         if isinstance(finding, Dependency) and finding.linked_id in by_id:
             causes.append(_follow_origin(finding, by_id[finding.linked_id], history, earlier.get(finding.id)))

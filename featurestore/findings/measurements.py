@@ -264,7 +264,7 @@ def select_periods(rows: pd.DataFrame, periods: Sequence[tuple[datetime, datetim
     """Return the windows that begin in any of some periods."""
     times = read_times(rows)[:, None]
     bounds = np.array([list(map(microseconds.to_micros, period)) for period in periods], np.int64).reshape(-1, 2)
-    return rows[((times >= bounds[:, 0]) & (times < bounds[:, 1])).any(axis=1)]
+    return rows.iloc[np.flatnonzero(((times >= bounds[:, 0]) & (times < bounds[:, 1])).any(axis=1))]
 
 
 def read_history(findings: Findings, windows: pa.Table) -> History:
