@@ -94,10 +94,14 @@ def find_recent_period(snapshot: Snapshot, cluster: str, length: timedelta = DAY
     """Return the end of a cluster's data, from a full hour on or from its start, or None if it has no data."""
     loss = snapshot["hourly_loss"].select(["cluster", "hour", "last_seen"]).filter(pc.field("cluster") == cluster)
     incidents = _select_cluster(snapshot, "incidents", cluster)
-    last_harm = max(filter(None, (pc.max(rows["last_seen"]).as_py() for rows in (loss, incidents))), default=None)
-    if last_harm and last_harm == pc.max(incidents["last_seen"]).as_py():
+    data_end = find_data_end(snapshot, cluster)
+    last_loss, last_incident = (pc.max(rows["last_seen"]).as_py() for rows in (loss, incidents))
+    if data_end and last_loss and last_loss < data_end + timedelta(minutes=1):
+        last_loss = min(last_loss, data_end)  # The loss is dated by the end of its minute.
+    last_harm = max(filter(None, (last_loss, last_incident)), default=None)
+    if last_harm and last_harm == last_incident:
         last_harm += timedelta(seconds=1)  # A period excludes its end, and a kill has no duration.
-    end = find_data_end(snapshot, cluster) or last_harm
+    end = data_end or last_harm
     if end is None:
         return None
     start = pc.min(_select_cluster(snapshot, "pairs", cluster)["period_start"]).as_py()
