@@ -84,6 +84,7 @@ def test_the_age_of_old_windows_counts_from_their_import(store):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("real_store_creation")
 def test_an_upgrade_keeps_the_known_calls_and_exports_them(store, tmp_path, monkeypatch):
     earlier = tuple(script for script in migrations.load_scripts() if script[0] < 22)
     with monkeypatch.context() as patch:
