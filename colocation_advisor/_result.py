@@ -7,7 +7,6 @@ from typing import Any
 import pandas as pd
 import pyarrow.compute as pc
 
-from colocation_advisor.report.html import render_report
 from colocation_advisor.report.terminal import render_summary
 from colocation_advisor.report.wording import list_limitations
 from colocation_advisor.scanner.result import ScanResult
@@ -113,7 +112,7 @@ class Result:
 
     def to_html(self) -> str:
         """Return the self-contained report that ``colocate scan --html`` writes."""
-        return render_report(self._findings, self._result.plots, self._result.source, self._result.node_map)
+        return self._result.to_html()
 
     def __repr__(self) -> str:
         return render_summary(self._findings, report_hint="Call to_html()").rstrip()

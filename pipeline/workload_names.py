@@ -1,11 +1,15 @@
 """The parts of a workload's name."""
 
+import re
+from collections.abc import Callable
 from typing import Final, NamedTuple, Self
 
 #: What a team sees instead of a name that it may not know.
 FOREIGN_WORKLOAD: Final = "a workload of another namespace"
 #: Prefix of a consistent region's name. It cannot clash with a function, because namespaces contain no colon.
 REGION_PREFIX: Final = "regions:"
+#: Matches a name with a namespace in a sentence.
+NAME_IN_TEXT: Final = re.compile(r"(?<![\w.-])[\w.-]++(?:/[\w.-]*\w){1,2}")
 
 
 class WorkloadName(NamedTuple):
@@ -32,3 +36,8 @@ class WorkloadName(NamedTuple):
 
     def __str__(self) -> str:
         return "/".join(part for part in self if part)
+
+
+def replace_names(text: str, rename: Callable[[str], str]) -> str:
+    """Apply a function to each workload's name in a sentence."""
+    return NAME_IN_TEXT.sub(lambda match: rename(match[0]), text)

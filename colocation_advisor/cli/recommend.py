@@ -108,6 +108,7 @@ def recommend(
     """
     from colocation_advisor.manifest_evaluation import recommend_release
     from colocation_advisor.report.release import find_verdict
+    from colocation_advisor.report.wording import build_shortener
     from featurestore.records.risks import Answer
     from jobs.release_input import read_release
 
@@ -135,7 +136,8 @@ def recommend(
     if output in ("csv", "patch", "kustomize"):  # These formats have no place for the answers.
         for outlook in outlooks:
             if outlook.answer.rank <= Answer(fail_on).rank:
-                warn(f"{outlook.workload}: {outlook.answer}: {outlook.reason}")
+                text = f"{outlook.workload}: {outlook.answer}: {outlook.reason}"
+                warn(build_shortener([text])(text))
     raise typer.Exit(EXIT_NEGATIVE if find_verdict(outlooks).rank <= Answer(fail_on).rank else EXIT_OK)
 
 
@@ -178,6 +180,7 @@ def _print_kustomize(
 ) -> None:
     """Print one YAML document per manifest with a fix or learned terms. Explanations go to standard error."""
     from colocation_advisor.report.recommendation import explain_patch
+    from colocation_advisor.report.wording import build_shortener
     from jobs.runtime.json_conversion import escape_unprintable
     from rules.gitops import build_manifest_patch
     from rules.remedies.model.patches import apply_patch
@@ -194,7 +197,7 @@ def _print_kustomize(
             notes += explain_patch(evaluation)
         elif not notes:
             notes.append(f"no patch: {outlook.reason}")
-        for note in notes:
+        for note in map(build_shortener(notes), notes):
             typer.echo(escape_unprintable(f"{manifest.kind} {manifest.target['metadata']['name']}: {note}"), err=True)
     typer.echo("---\n".join(documents), nl=False)
 
@@ -210,6 +213,7 @@ def _render(
     from colocation_advisor.report.recommendation import describe_node, format_recommendation
     from colocation_advisor.report.release import outline_release
     from colocation_advisor.report.terminal import render_outline
+    from featurestore.findings.ranking import omit_kinds
     from jobs.runtime.json_conversion import escape_unprintable
 
     if output is RecommendationFormat.markdown:
@@ -217,8 +221,9 @@ def _render(
     if output is RecommendationFormat.table:
         text = render_outline(outline_release(outlooks, release.unchecked))
         if verbose:
+            names = omit_kinds({outlook.workload for outlook in outlooks})
             for outlook, recommendation in zip(outlooks, recommendations, strict=True):
-                text += f"\n{escape_unprintable(outlook.workload)}\n{format_recommendation(recommendation)}\n"
+                text += f"\n{escape_unprintable(names[outlook.workload])}\n{format_recommendation(recommendation)}\n"
         return text
     if output is RecommendationFormat.csv:
         rows = (

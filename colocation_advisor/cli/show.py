@@ -2,6 +2,7 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, timedelta
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -119,8 +120,9 @@ def findings(
     from colocation_advisor.report.selection import build_selection, complete_range
     from colocation_advisor.scanner.output_files import check_destinations
     from colocation_advisor.scanner.result import ScanResult
+    from featurestore.findings.breakdown import read_range_timeline
     from featurestore.findings.node_map import read_node_map, read_node_memory
-    from featurestore.findings.published import read_findings, read_plots
+    from featurestore.findings.published import read_findings, read_loss, read_plots
     from featurestore.store.database import Store
 
     check_destinations(html, patches)
@@ -141,11 +143,14 @@ def findings(
     store = Store(settings.store.path, settings.store.deadline)
     if workload is not None:
         listed = selection.explain_workload(listed, store, selection.find_workload(workload, "--workload"))
-    node_map = None
+    result = ScanResult(listed, f"Cluster {cluster}", read_plots(snapshot, cluster))
+    if html and selection.period:
+        result = replace(result, loss=read_loss(selection.snapshot, cluster, selection.period))
     if html and store.path.exists():
         memory = read_node_memory(snapshot, cluster)
         node_map = store.read(lambda con: read_node_map(con, cluster, listed, memory_bytes=memory))
-    result = ScanResult(listed, f"Cluster {cluster}", read_plots(snapshot, cluster), node_map=node_map)
+        timeline = store.read(lambda con: read_range_timeline(con, cluster, listed.breakdown))
+        result = replace(result, node_map=node_map, timeline=timeline)
     raise typer.Exit(write_result(result, output, html=html, patches=patches, limit=limit, verbose=verbose))
 
 

@@ -28,6 +28,7 @@ from colocation_advisor.report.problems import describe_result, outline_problems
 from colocation_advisor.report.recommendation import format_recommendation
 from colocation_advisor.report.tables import read_function_profiles
 from colocation_advisor.report.terminal import render_outline, render_summary
+from colocation_advisor.report.wording import build_shortener
 from featurestore.findings.ranking import shorten_names
 from featurestore.profiles.function_profiles import RESOURCES
 from featurestore.records.findings import Findings
@@ -47,20 +48,24 @@ def print_line(text: str = "") -> None:
 
 def print_harm(findings: Findings, *, verbose: bool) -> None:
     """Print what a scan found before the fixes."""
-    print_line("1. From harm to a proven fix (recorded on two real nodes)")
+    print_line("1. A kill and a slowdown (recorded on two real nodes)")
     if verbose:
         _write(render_summary(findings))
     else:
         _print_problems("A scan finds", findings)
+        print_line("The last part shows whether these fixes worked.")
 
 
 def print_fixes(story: FixStory, findings: Findings, html: Path | None) -> None:
     """Print the applied commands, what a scan found after them, and what was measured without the advisor."""
+    print_line()
+    print_line("9. The result: the problems of part 1 are fixed (recorded)")
     print_line("We applied these commands from the plan. Then both batch workloads became busy again.")
     for command in story.commands:
         _write("  " + re.sub(r'--context "[^"]*"', "...", command))
     print_line()
     _print_problems("A second scan finds", findings)
+    print_line()
     print_line(BURSTS_NOTE)
     slowdowns = [f"{_percent(value)} for {name}" for name, value in story.measure_remaining_slowdowns().items()]
     print_line(
@@ -72,7 +77,8 @@ def print_fixes(story: FixStory, findings: Findings, html: Path | None) -> None:
 
 def _print_problems(introduction: str, findings: Findings) -> None:
     problems = outline_problems(findings, shorten_names(findings))
-    _write(render_outline(Outline(f"{introduction} {describe_result(findings, problems)}", [Section("", problems)])))
+    outline = Outline(f"{introduction} {describe_result(findings, problems)}", [Section("", problems)])
+    _write(render_outline(outline).rstrip())
 
 
 def print_introduction(recording: Recording) -> None:
@@ -140,7 +146,8 @@ def print_recommendation(result: DemoResult, *, verbose: bool) -> None:
     _write(wrap_text(f"{best.name} (ranking: {ranking})", "  Best node:   "))
     _write(wrap_text("; ".join(dict.fromkeys(_describe_terms(result))), "  Patch:       "))
     worst = recommendation.nodes[-1]
-    _write(wrap_text(f"on {worst.name}, {worst.reasons[0]}", "  Reason:      "))
+    reason = f"on {worst.name}, {worst.reasons[0]}"
+    _write(wrap_text(build_shortener([reason])(reason), "  Reason:      "))
     _write(f"  {OWN_BUILD_NOTE}")
 
 
@@ -224,7 +231,7 @@ def print_next_steps(settings_file: Path | None) -> None:
 
 def print_loading(url: str) -> None:
     """Say that the server can be used, although most clusters are still missing."""
-    _write(f"Open {url}/ to see these problems. The other clusters appear there as they are analysed.\n")
+    _write(f"\nOpen {url}/ to see these problems. The other clusters appear there as they are analysed.")
 
 
 def print_sources(settings_file: Path) -> None:
@@ -239,7 +246,7 @@ def print_serving(url: str, settings_file: Path) -> None:
     print_line()
     print_line(
         f"The web UI moves the times of the recordings up to the present."
-        f" Part 1 is in the clusters {served_cluster.BEFORE_FIX} and"
+        f" Parts 1 and 9 are in the clusters {served_cluster.BEFORE_FIX} and"
         f" {served_cluster.AFTER_FIX}, and the functions are in {CLUSTER}. The cluster {served_cluster.CLUSTER} has a"
         " longer recording of six servers, and the examples. Copies of its pods go through the webhook. They never"
         " run, so their trial gets no verdict."

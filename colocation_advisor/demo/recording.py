@@ -14,7 +14,7 @@ from pipeline.workload_names import WorkloadName
 
 DIRECTORY = Path(__file__).parent / "recording"
 
-OWN_BUILD_NOTE = "During this recording, the advisor itself ran on node-2, and really slowed the functions down."
+OWN_BUILD_NOTE = "During this recording, an early version of the advisor used much of the only CPU of node-2."
 
 #: The file of recorded Prometheus responses.
 RESPONSES_FILE = "prometheus_answers.json.gz"

@@ -1,4 +1,4 @@
-"""Run the demo: follow recorded harm to its fix, learn from recorded functions, and plan the example inputs."""
+"""Run the demo: scan recorded harm, learn from recorded functions, plan the example inputs, and prove the fixes."""
 
 import os
 import shutil
@@ -68,9 +68,9 @@ def run_demo(
         settings = config.load_settings(path)
         _forget_earlier_run(settings)
         _show_harm(story, report, verbose=verbose)
-        _show_fixes(story, report)
         result = _show_functions(functions, settings, timedelta(0), verbose=verbose)
         output.print_examples()
+        output.print_fixes(story, service_scan.scan_recording(story.after).findings, report)
         output.print_next_steps(path if directory is not None else None)
     return collect.exit_code(result.collection)
 
@@ -119,11 +119,13 @@ def serve_demo(
             return server.returncode
         output.print_loading(url)
 
-        _store_stage(served_cluster.AFTER_FIX, story.after, _show_fixes(story, report), settings, age)
+        after = service_scan.scan_recording(story.after)
+        _store_stage(served_cluster.AFTER_FIX, story.after, after, settings, age)
         _show_functions(functions, settings, time_shift.measure_age(collection_time(functions)), verbose=verbose)
         _add_note(settings, CLUSTER, OWN_BUILD_NOTE)
         served_cluster.collect_and_learn(services, settings)
         output.print_examples(snapshot_file.load_snapshot(settings.store.snapshot))
+        output.print_fixes(story, after.findings, report)
         output.print_serving(url, path)
         served_cluster.send_requests(services, url, settings, admitted, server)
         return server.wait()
@@ -225,12 +227,6 @@ def _show_harm(story: FixStory, html: Path | None, *, verbose: bool) -> ScanResu
             replace(before, findings=findings, source="The demo's recording, before the fixes"), html
         )
     return before
-
-
-def _show_fixes(story: FixStory, html: Path | None) -> ScanResult:
-    after = service_scan.scan_recording(story.after)
-    output.print_fixes(story, after.findings, html)
-    return after
 
 
 def _show_functions(

@@ -1,12 +1,18 @@
 """The blocks that an outline consists of. They hold plain text, which each renderer escapes."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Final, Self
 
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.incidents import Incident
 from featurestore.records.problems import Problem
+
+#: Introduces `ProblemCard.fallback`.
+FALLBACK_LABEL: Final = "Fallback"
+#: The cells that say nothing unless another cell of their column differs.
+_EMPTY_CELLS: Final = frozenset({"", "-", "0", "Not predicted", "Not known"})
 
 
 @dataclass(frozen=True)
@@ -77,6 +83,15 @@ class Table:
         omitted = self.total - len(self.rows)
         return f"... and {omitted:,} more; use --limit or -o json to see them." if omitted else ""
 
+    def drop_empty_columns(self) -> Self:
+        """Return the table without the columns in which every row has zero or no value."""
+        kept = [0]
+        for column in range(1, len(self.headers)):
+            if not _EMPTY_CELLS.issuperset(row[column] for row in self.rows):
+                kept.append(column)
+        headers = [self.headers[column] for column in kept]
+        return replace(self, headers=headers, rows=[[row[column] for column in kept] for row in self.rows])
+
 
 @dataclass(frozen=True)
 class Ranking(Table):
@@ -105,6 +120,7 @@ class ProblemCard:
         consequence: Sentences on the callers that waited for its victims, and on what else began and ended with it.
         remedy: What to do, or what was done.
         action: The step of the plan that the remedy names, if any.
+        fallback: A step that helps even if the advice of `action` is not followed.
     """
 
     problem: Problem
@@ -113,6 +129,7 @@ class ProblemCard:
     consequence: str
     remedy: Item
     action: Action | None
+    fallback: Action | None = None
 
     @property
     def label(self) -> str:

@@ -9,8 +9,11 @@ from itertools import accumulate
 from typing import Final
 from xml.etree.ElementTree import Element
 
+import pyarrow as pa
+
 from colocation_advisor.report import wording
 from colocation_advisor.report.blocks import (
+    FALLBACK_LABEL,
     Block,
     Command,
     IncidentStory,
@@ -28,14 +31,26 @@ from colocation_advisor.report.incidents import describe_shortage, summarize_inc
 from colocation_advisor.report.markup import element, to_html
 from colocation_advisor.report.node_map import MAP_TITLE, render_map
 from colocation_advisor.report.outline import SCOPE_TITLE, outline_report
-from colocation_advisor.report.plots import DrawTimeline, render_incident, render_meter, render_plot
+from colocation_advisor.report.plots import (
+    DrawTimeline,
+    render_incident,
+    render_meter,
+    render_plot,
+    render_range_latency,
+)
+from colocation_advisor.report.problems import count_leading
+from colocation_advisor.report.timeline import render_problem_timeline
 from featurestore.findings.node_map import NodeMap
 from featurestore.findings.pair_plots import PairPlot
+from featurestore.findings.problems.periods import Span
 from featurestore.findings.problems.titles import describe_effect, describe_size
 from featurestore.findings.ranking import shorten_names
-from featurestore.records.finding_parts import LostTime
+from featurestore.records.finding_parts import Action, LostTime
 from featurestore.records.findings import Findings, NoisyNeighbour
+from featurestore.records.hourly_loss import HOURLY_LOSS
+from featurestore.records.problems import Problem
 from featurestore.records.verdicts import Reason, Verdict
+from featurestore.store.timelines import Timeline
 from jobs.runtime.json_conversion import escape_unprintable
 from pipeline.formats import Names, count_noun, format_change, format_lost, format_share, join_workloads
 
@@ -71,7 +86,14 @@ def read_style_sheet() -> str:
     return resources.files("colocation_advisor.report").joinpath("findings.css").read_text(encoding="utf-8")
 
 
-def render_report(findings: Findings, plots: Plots, source: str, node_map: NodeMap | None = None) -> str:
+def render_report(
+    findings: Findings,
+    plots: Plots,
+    source: str,
+    node_map: NodeMap | None = None,
+    loss: pa.Table | None = None,
+    timeline: Timeline | None = None,
+) -> str:
     """Render a complete HTML document without scripts, whose security policy forbids all network requests.
 
     Args:
@@ -79,8 +101,12 @@ def render_report(findings: Findings, plots: Plots, source: str, node_map: NodeM
         plots: Plot data by victim and aggressor.
         source: Where the data came from, for the subtitle. It must not contain credentials.
         node_map: The worst nodes, if their usage is known.
+        loss: Rows of `HOURLY_LOSS`. Without them, only incidents show when the problems did harm.
+        timeline: The latency of the workload whose range the findings explain.
     """
-    content = _render_findings(findings, plots, node_map)
+    content = _render_findings(findings, plots, node_map, HOURLY_LOSS.empty_table() if loss is None else loss)
+    if timeline and findings.breakdown:
+        content.insert(1, render_range_latency(timeline, findings.breakdown))
     return render_document("Noisy neighbour report", source, content, "colocate scan")
 
 
@@ -151,7 +177,9 @@ def render_card(
     finding: NoisyNeighbour, plots: Plots, names: Names, draw_timeline: DrawTimeline | None = None
 ) -> Element:
     """Show what was measured for one finding, and below it what the model estimates."""
-    card = element("article", "finding", element("h2", "", *_render_title(finding)), id=f"finding-{finding.rank}")
+    card = element(
+        "article", "finding", element("h2", "", *_render_title(finding, names)), id=f"finding-{finding.rank}"
+    )
     if finding.harm.has_loss:
         card.append(element("p", "figures measured", element("strong", "", describe_effect(finding))))
     if share := finding.harm.latency_share:
@@ -209,14 +237,17 @@ def _render_bars(title: str, bars: Sequence[_Bar], days: float) -> Element:
     return element("section", "panel", element("h2", "", f"{title}: {total}"), chart)
 
 
-def _render_findings(findings: Findings, plots: Plots, node_map: NodeMap | None) -> Element:
-    """Render the outline, with the map below the problems, and the charts of the costs below the scope."""
+def _render_findings(findings: Findings, plots: Plots, node_map: NodeMap | None, loss: pa.Table) -> Element:
+    """Render the outline, with the timeline and the map below the problems, and the costs below the scope."""
     outline = outline_report(findings, MAX_ROWS, MAX_ROWS)
     names = shorten_names(findings)
     page = element("div", "findings", element("p", "result", outline.headline))
+    map_position = 2
     for section in outline.sections:
-        if isinstance(section.blocks[0], ProblemCard):
-            page.append(fold_problems(list(map(render_block, section.blocks))))
+        if cards := [block for block in section.blocks if isinstance(block, ProblemCard)]:
+            page.append(fold_problems(list(map(render_block, section.blocks)), count_leading(cards, TOP_PROBLEMS)))
+            page.extend(list(render_problem_timeline(findings, cards, loss, names, _locate_card)))
+            map_position = len(page)
             continue
         page.append(render_section(section))
         if section.title == SCOPE_TITLE:
@@ -225,8 +256,12 @@ def _render_findings(findings: Findings, plots: Plots, node_map: NodeMap | None)
             page.extend(list(_render_cards(findings, plots, names)))
     if node_map and node_map.nodes:
         drawing = render_map(node_map, findings.until)
-        page.insert(2, element("div", "", element("h2", "part", MAP_TITLE), drawing))
+        page.insert(map_position, element("div", "", element("h2", "part", MAP_TITLE), drawing))
     return page
+
+
+def _locate_card(problem: Problem, _: Span | None) -> str:
+    return f"#problem-{problem.id}"
 
 
 def render_section(section: Section) -> Element:
@@ -250,10 +285,16 @@ def _name_story(story: IncidentStory) -> str:
     return f"{story.label}: {describe_shortage(story.incident)}. {summarize_incident(story.incident, story.names)}"
 
 
-def render_problem(problem: ProblemCard, fix_url: str = "", evidence_url: str = "", title_tag: str = "p") -> Element:
-    """Render one entry of the list of problems, with the links that are given."""
-    remedy = problem.remedy
-    fix = element("a", "", remedy.text, href=fix_url) if fix_url else remedy.text
+def render_problem(
+    problem: ProblemCard, locate_step: Callable[[Action], str], evidence_url: str = "", title_tag: str = "p"
+) -> Element:
+    """Render one entry of the list of problems. `locate_step` returns the URL of a step of the plan."""
+
+    def render_remedy(label: str, text: str, step: Action | None) -> Element:
+        content = element("a", "", text, href=locate_step(step)) if step else text
+        return element("p", "remedy", element("strong", "", f"{label}: "), content)
+
+    fallback = problem.fallback
     evidence = element("a", "", "See the evidence", href=evidence_url) if evidence_url else None
     return element(
         "article",
@@ -261,14 +302,15 @@ def render_problem(problem: ProblemCard, fix_url: str = "", evidence_url: str = 
         element("span", "severity", problem.label.capitalize()),
         element(title_tag, "sentence", problem.problem.title),
         element("p", "quiet", f"{problem.consequence} {problem.status} ".lstrip(), evidence),
-        element("p", "remedy", element("strong", "", f"{remedy.label}: "), fix),
+        render_remedy(problem.remedy.label, problem.remedy.text, problem.action),
+        render_remedy(FALLBACK_LABEL, fallback.title, fallback) if fallback else None,
     )
 
 
-def fold_problems(entries: Sequence[Element]) -> Element:
+def fold_problems(entries: Sequence[Element], shown: int = TOP_PROBLEMS) -> Element:
     """Show the first entries of the list of problems, and collapse the others."""
-    content = element("div", "problems", *entries[:TOP_PROBLEMS])
-    if rest := entries[TOP_PROBLEMS:]:
+    content = element("div", "problems", *entries[:shown])
+    if rest := entries[shown:]:
         content.append(collapse("More problems", element("div", "", *rest)))
     return content
 
@@ -277,7 +319,9 @@ def render_block(block: Block) -> Element:
     """Render a block of an outline."""
     match block:
         case ProblemCard():
-            return render_problem(block, f"#step-{block.action.rank}" if block.action else "")
+            entry = render_problem(block, lambda step: f"#step-{step.rank}")
+            entry.set("id", f"problem-{block.problem.id}")
+            return entry
         case Paragraph():
             return element("p", "help" if block.is_quiet else "", block.text)
         case IncidentStory():
@@ -373,12 +417,14 @@ def _render_cards(findings: Findings, plots: Plots, names: Names) -> Iterator[El
         yield card if finding.rank <= _OPEN_CARDS else collapse(title, card)
 
 
-def _render_title(finding: NoisyNeighbour) -> Iterator[Element | str]:
+def _render_title(finding: NoisyNeighbour, names: Names) -> Iterator[Element | str]:
     yield element("span", "rank", str(finding.rank), title="Its rank by harm")
     yield " "
-    yield element("span", "name", finding.aggressor)
+    yield element("span", "name", names[finding.aggressor])
     yield element("span", "verb", " slowed down " if finding.is_solved else " slows down ")
-    yield element("span", "name", "its own replicas" if finding.victim == finding.aggressor else finding.victim)
+    yield element(
+        "span", "name", "its own replicas" if finding.victim == finding.aggressor else names[finding.victim]
+    )
     yield from _render_badges(finding)
 
 

@@ -3,7 +3,18 @@
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
-from colocation_advisor.report.blocks import Block, Command, Item, Outline, Paragraph, Patch, ProblemCard, Step, Table
+from colocation_advisor.report.blocks import (
+    FALLBACK_LABEL,
+    Block,
+    Command,
+    Item,
+    Outline,
+    Paragraph,
+    Patch,
+    ProblemCard,
+    Step,
+    Table,
+)
 from colocation_advisor.report.outline import outline_report
 from featurestore.records.findings import Findings
 from jobs.runtime.json_conversion import escape_unprintable
@@ -32,6 +43,8 @@ def _render_blocks(blocks: Iterable[Block]) -> Iterator[str]:
                 if block.consequence:
                     yield f"  {_escape(block.consequence)}"
                 yield f"  **{block.remedy.label}:** {_escape(block.remedy.text)}"
+                if block.fallback:
+                    yield f"  **{FALLBACK_LABEL}:** {_escape(block.fallback.title)}"
             case Paragraph():
                 yield _escape(block.text)
             case Item(label=""):

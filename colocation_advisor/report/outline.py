@@ -4,6 +4,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
+from itertools import takewhile
 from typing import Final, Literal
 
 from colocation_advisor.report import wording
@@ -53,9 +54,12 @@ _TAIL_HELP: Final = (
 _WAIT_HELP: Final = (
     '"waits +1.5 s per CPU second" means that the victim waits 1.5 s longer for each second in which it runs.'
 )
-_EXCLUDED_HELP: Final = 'Neighbours do not cause the waiting in the columns after "Total", so it is not in the total.'
+_EXCLUDED_HELP: Final = (
+    'The victim\'s own neighbours do not cause the time in the columns after "Total", so it is not in the total.'
+)
 _EXCLUDED_WAITS: Final = {
     "cpu_limit": "#Own limit (at most)",
+    "dependency": "#Waiting for callees",
     "own_threads": "#Own threads",
     "memory": "#Memory",
     "unexplained": "#Unexplained",
@@ -140,7 +144,7 @@ def _tabulate(title: str, headers: Sequence[str], rows: Sequence[Sequence[str]],
     """Return a section that consists of a table, or None if there are no rows."""
     if not rows:
         return None
-    table = Table(title, headers, rows[:limit], len(rows))
+    table = Table(title, headers, rows[:limit], len(rows)).drop_empty_columns()
     return Section(title, [table])
 
 
@@ -198,11 +202,12 @@ def _outline_account(title: str, account: Account | None, days: float, names: Na
         daily |= {_EXCLUDED_WAITS[part]: lost.excluded.get(part, 0.0) for part in excluded}
         cells = [format_lost(days * each) if each else "-" for each in daily.values()]
         rows.append((names[victim], *cells))
-    headers = ["Victim", *daily]
-    section = _tabulate(title, headers, rows, limit)
-    if section and excluded:
-        return Section(title, [*section.blocks, Paragraph(_EXCLUDED_HELP, is_quiet=True)])
-    return section
+    if not rows:
+        return None
+    table = Table(title, ["Victim", *daily], rows[:limit], len(rows)).drop_empty_columns()
+    if "#Total" in table.headers[:-1]:
+        return Section(title, [table, Paragraph(_EXCLUDED_HELP, is_quiet=True)])
+    return Section(title, [table])
 
 
 def outline_breakdown(breakdown: Breakdown | None, names: Names) -> Section:
@@ -326,7 +331,8 @@ def sum_costs(group: Iterable[NoisyNeighbour]) -> float:
 
 
 def _outline_plan(findings: Findings, names: Names, details: Sequence[Detail | None]) -> Section:
-    shown = zip(findings.plan, details, strict=False)
+    # A step can require an earlier one, so none is skipped.
+    shown = zip(findings.plan, takewhile(bool, details), strict=False)
     steps = [outline_action(action, names, detail, findings.days) for action, detail in shown if detail]
     as_of = f", as of {format_time(findings.plan_as_of)}" if findings.plan_as_of else ""
     return Section(f"What to do{as_of}", steps)

@@ -37,7 +37,7 @@ def outline_action(action: Action, names: Names, detail: Detail, days: float) ->
     """Describe an action at one level of detail, in a report on some `days`."""
     blocks: list[Block] = []
     if detail >= Detail.REASON:
-        blocks.append(Item("Why", f"{action.reason} {action.mechanism}".strip()))
+        blocks.append(_describe_reason(action))
     if detail >= Detail.GAIN_AND_COST:
         blocks += _describe_gain(action, detail, days)
         blocks += _describe_cost(action, names)
@@ -57,23 +57,32 @@ def outline_action(action: Action, names: Names, detail: Detail, days: float) ->
 
 
 def outline_action_page(action: Action, names: Names, days: float) -> list[Section]:
-    """Describe an action with one block to copy, which stops at the first error. The other sections are collapsed."""
-    summary = replace(action, changes=[], try_first=None, requires=[], notes=[], risks=[])
-    blocks = list(outline_action(summary, names, Detail.REASON, days).blocks)
-    blocks += _compare_options(action, days)
-    blocks += _describe_warnings(action)
+    """Describe an action, beginning with its change and its risk. The sections after the first are collapsed.
+
+    The commands form one block to copy, which stops at the first error.
+    """
     pasted = list(takewhile(lambda change: change.command, action.changes))
+    blocks: list[Block] = [Item("Change", _summarize_change(change, names)) for change in pasted]
+    blocks += _describe_cost(action, names)
+    blocks += [Risk("Risk", risk) for risk in action.risks]
     if pasted:
-        blocks += [Item("Change", _summarize_change(change, names)) for change in pasted]
         blocks.append(Patch([*(f"{change.command} &&" for change in pasted[:-1]), pasted[-1].command]))
     blocks += _describe_changes(replace(action, changes=action.changes[len(pasted) :]), names, Detail.EVERYTHING)
+    blocks.append(_describe_reason(action))
+    blocks += _describe_gain(action, Detail.REASON, days)
     folded: dict[str, list[Block]] = {
+        count_noun(len(action.notes), "note"): [Item("", note) for note in action.notes],
+        "Compared options": list(_compare_options(action, days)),
         "Try it on one pod first": list(_describe_trial(action, names, Detail.EVERYTHING)),
         "Undo": list(_describe_undo(action.changes)),
         "Rejected options": [Item("", reason) for reason in action.rejected],
     }
     sections = [Section(title, content, is_collapsed=True) for title, content in folded.items() if content]
     return [Section("", blocks), *sections]
+
+
+def _describe_reason(action: Action) -> Item:
+    return Item("Why", f"{action.reason} {action.mechanism}".strip())
 
 
 def _describe_warnings(action: Action) -> list[Item]:
@@ -95,7 +104,7 @@ def _compare_options(action: Action, days: float) -> Iterator[Table]:
     ]
     if any(option != DOING_NOTHING for option in action.options[1:]):
         headers = ("Option", "Gain", "#Nodes you add", "#Reserved cores", "#Restarts", "Who loses")
-        yield Table(f"Options: {action.title}", headers, rows, len(rows))
+        yield Table(f"Options: {action.title}", headers, rows, len(rows)).drop_empty_columns()
 
 
 def _format_gain_range(option: ComparedOption, days: float) -> str:

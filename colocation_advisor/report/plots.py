@@ -6,16 +6,17 @@ Horizontal positions are percentages, so a plot fills any width while its text k
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Final
 from xml.etree.ElementTree import Element
 
 from colocation_advisor.report.incidents import DISRUPTION_VERBS, describe_peak, format_usage, scale_plot
 from colocation_advisor.report.markup import element
 from featurestore.findings.pair_plots import PairPlot, Series
-from featurestore.records.finding_parts import Harm
+from featurestore.records.finding_parts import Breakdown, Harm
 from featurestore.records.incidents import NO_POD, OTHER_PODS, HarmLine, Incident, IncidentVictim, SharedResource
 from featurestore.records.trials import GainPoint
+from featurestore.store.timelines import Timeline
 from pipeline.counted_resources import COUNTED_RESOURCES
 from pipeline.formats import format_duration, format_share, format_two_digits
 
@@ -137,7 +138,7 @@ def render_incident(incident: Incident, names: Mapping[str, str]) -> Element | N
             series, victim, lines.get(victim.workload), names.get(victim.workload, victim.workload), box
         )
         bottom = sum(box)
-    axis = _time_axis(plot.times[0], plot.times[-1], bottom)
+    axis = draw_time_axis(plot.times[0], plot.times[-1], bottom)
     description = f"{title} by workload, and the harm to the victims"
     chart = element("svg", "chart", *axis, *parts, role="img", aria_label=description, height=bottom + 22)
     return element("figure", "plot", legend, element("div", "charts", element("div", "", chart)))
@@ -159,6 +160,24 @@ def _draw_harm(
         yield element("line", "disruption", x1=x, x2=x, y1=top, y2=top + height)
         if not number:
             yield element("text", "disruption", DISRUPTION_VERBS[disruption.harm], x=x, dx=-6, y=top + height - 12)
+
+
+def render_range_latency(timeline: Timeline, breakdown: Breakdown) -> Element:
+    """Draw a workload's mean latency, and shade the range that the breakdown explains."""
+    series = Series(timeline.times, [], [], [], math.inf)
+    first = series.times[0]
+    last = series.times[-1]
+    top, height = _SIGNAL_PANEL
+    parts = []
+    if breakdown.since:
+        left = min(max((breakdown.since.timestamp() - first) / (last - first), 0.0), 1.0)
+        parts.append(element("rect", "busy", x=f"{left:.1%}", width=f"{1 - left:.1%}", y=top, height=height))
+    parts += draw_time_axis(first, last, top + height)
+    parts += _panel(series, {"latency": timeline.latency_s}, _SIGNAL_PANEL, format_duration, _TICKS)
+    description = "Mean latency before and in the range, which is shaded"
+    chart = element("svg", "chart", *parts, role="img", aria_label=description, height=top + height + 22)
+    caption = element("figcaption", "quiet", f"{description}. Times are in UTC.")
+    return element("figure", "panel plot", element("div", "charts", element("div", "", chart)), caption)
 
 
 def render_gain_plot(history: Sequence[GainPoint]) -> Element:
@@ -196,7 +215,7 @@ def render_gain_plot(history: Sequence[GainPoint]) -> Element:
     chart = element(
         "svg",
         "chart",
-        *_time_axis(first, last),
+        *draw_time_axis(first, last),
         *axis,
         element(
             "svg", "", band, line, y=top, width="100%", height=height, viewBox=view_box, preserveAspectRatio="none"
@@ -283,7 +302,7 @@ def _timeline_chart(plot: PairPlot, description: str) -> Element:
         "svg",
         "chart",
         *_busy_bands(series),
-        *_time_axis(first, last),
+        *draw_time_axis(first, last),
         *_panel(series, signals, _SIGNAL_PANEL, _signal_format(plot.signal), ticks=(0, 0.5, 1)),
         *_panel(series, {"usage": series.usage}, _USAGE_PANEL, _usage_format(plot.resource), ticks=(0, 1)),
         role="img",
@@ -391,15 +410,28 @@ def _usage_format(resource: str) -> Callable[[float], str]:
     return format_value
 
 
-def _time_axis(first: float, last: float, bottom: int = sum(_USAGE_PANEL)) -> Iterator[Element]:
+def draw_time_axis(
+    first: float,
+    last: float,
+    bottom: int = sum(_USAGE_PANEL),
+    top: int = _SIGNAL_PANEL[0],
+    convert: Callable[[datetime], datetime] = lambda at: at,
+) -> Iterator[Element]:
+    """Yield grid lines and labels between two epoch times. They are in UTC, unless `convert` changes the zone."""
     span = last - first
     days = 86_400 * math.ceil(span / _MAX_TIME_LABELS / 86_400)
     step = next((step for step in _TIME_STEPS_S if span / step <= _MAX_TIME_LABELS), days)
-    for number, seconds in enumerate(range(math.ceil(first / step) * step, math.floor(last) + 1, step)):
-        at = datetime.fromtimestamp(seconds, UTC)
+    offset = convert(datetime.fromtimestamp(last, UTC)).utcoffset() or timedelta(0)
+    offset_s = round(offset.total_seconds())
+    start = math.ceil((first + offset_s) / step) * step - offset_s
+    for number, seconds in enumerate(range(start, math.floor(last) + 1, step)):
+        at = convert(datetime.fromtimestamp(seconds, UTC))
         day = f"{at:%b} {at.day}"
-        clock = f"{at:%H:%M:%S}" if step < 60 else f"{at:%H:%M}"
-        label = day if seconds % 86_400 == 0 else f"{day} {clock}" if number == 0 else clock
+        label = f"{at:%H:%M:%S}" if step < 60 else f"{at:%H:%M}"
+        if at.time() == datetime.min.time():
+            label = day
+        elif number == 0 or step >= 86_400:
+            label = f"{day} {label}"
         x = f"{100 * (seconds - first) / span:.2f}%"
-        yield element("line", "grid", x1=x, x2=x, y1=_SIGNAL_PANEL[0], y2=bottom + 4)
+        yield element("line", "grid", x1=x, x2=x, y1=top, y2=bottom + 4)
         yield element("text", "time", label, x=x, y=bottom + _TIME_LABELS_Y - sum(_USAGE_PANEL))

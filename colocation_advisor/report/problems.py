@@ -29,6 +29,7 @@ from pipeline.formats import (
 from pipeline.times import format_time
 
 _MAX_CALLERS: Final = 3
+_MAX_CRITICAL: Final = 10
 _STATES: Final = {
     FindingState.ACTIVE: "Not fixed",
     FindingState.CHANGED: "Changed, and waiting for the load to return",
@@ -65,7 +66,7 @@ def outline_problems(
         sentences = (describe(problem, members, names) for describe in (describe_callers, describe_consequences))
         consequence = " ".join(filter(None, sentences))
         origin = by_id.get(worst.linked_id, worst) if isinstance(worst, Dependency) else worst
-        remedy = _describe_remedy(origin, step, findings, has_planned_problem=worst.problem_id in planned)
+        remedy = _describe_remedy(origin, step, has_planned_problem=worst.problem_id in planned)
         if isinstance(origin, Dependency) and problem.is_background and not origin.linked_id:
             remedy = Item("Advice", CALLEE_ADVICE[origin.origin_state].format(names[origin.path[-1]]))
         if origin.receipt and not step:
@@ -75,12 +76,19 @@ def outline_problems(
         first = first_with_action.setdefault(problem.action, problem)
         if step and first is not problem:
             subject = join_workloads(first.culprits or first.victims, names, 1)
-            remedy = Item(remedy.label, f"The same as for {subject} above (step {step.rank}).")
+            remedy = Item(remedy.label, f"The same as for {subject} above.")
         status += "."
         if (impact := describe_impact(worst)) and impact not in problem.title and not worst.is_solved:
             status += f" Impact: {impact}."
-        cards.append(ProblemCard(problem, worst, status, consequence, remedy, step))
+        fallback = _find_fallback(step, findings.plan) if step else None
+        cards.append(ProblemCard(problem, worst, status, consequence, remedy, step, fallback))
     return cards
+
+
+def count_leading(cards: Sequence[ProblemCard], minimum: int) -> int:
+    """Return how many cards the first screen shows: the `minimum`, or more if that would hide a critical problem."""
+    positions = [number for number, card in enumerate(cards[:_MAX_CRITICAL], 1) if card.label == Severity.CRITICAL]
+    return max([minimum, *positions])
 
 
 def read_last_harm(finding: Finding) -> datetime | None:
@@ -114,15 +122,18 @@ def _describe_later_harm(worst: Finding, others: Sequence[Finding], until: datet
     return "" if latest == format_time(own, until) else f"; other harm from this cause was seen at {latest}"
 
 
-def _describe_remedy(
-    finding: Finding, action: Action | None, findings: Findings, *, has_planned_problem: bool
-) -> Item:
+def _find_fallback(action: Action, plan: Sequence[Action]) -> Action | None:
+    """Return the first step that changes something for the same findings, if an action is only advice."""
+    if action.changes:
+        return None
+    finding_ids = set(action.finding_ids)
+    return next((step for step in plan if step.changes and not finding_ids.isdisjoint(step.finding_ids)), None)
+
+
+def _describe_remedy(finding: Finding, action: Action | None, *, has_planned_problem: bool) -> Item:
     if action and action.changes:
         return Item("Fix", action.title)
     if action:
-        for other in findings.plan:
-            if other.changes and not set(other.finding_ids).isdisjoint(action.finding_ids):
-                return Item("Advice", f"{action.title} Step {other.rank} helps without that.")
         return Item("Advice", action.title)
     if finding.receipt:
         return Item("Proof", finding.receipt.description)

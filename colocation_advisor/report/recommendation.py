@@ -1,11 +1,12 @@
 """Compute and format the recommendation for one manifest, for ``colocate recommend`` and the demo."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from typing import Final
 from uuid import uuid4
 
+from colocation_advisor.report.wording import build_shortener
 from featurestore.records.risks import Outlook
 from featurestore.snapshot import Snapshot
 from jobs.disks import inputs
@@ -105,18 +106,16 @@ def explain_patch(evaluation: Evaluation) -> list[str]:
 
 def format_recommendation(recommendation: Recommendation) -> str:
     """Format the ranked nodes, the webhook's terms, and the reasons for both."""
-    nodes = format_list(f"{node.name}: {describe_node(node)}" for node in recommendation.nodes)
-    reasons = format_list(
-        f"{reason.rule}: {reason.sentence.removeprefix('skipped: ')}" for reason in recommendation.reasons
-    )
-    webhook = wrap_text(describe_webhook(recommendation))
-    sections = ["\n".join(_format_nodes(recommendation.nodes)), nodes, f"{webhook} Reasons:\n{reasons}"]
+    nodes = [f"{node.name}: {describe_node(node)}" for node in recommendation.nodes]
+    reasons = [f"{reason.rule}: {reason.sentence.removeprefix('skipped: ')}" for reason in recommendation.reasons]
+    webhook = describe_webhook(recommendation)
+    shorten = build_shortener([*nodes, *reasons, webhook])
+    sections = [
+        "\n".join(_format_nodes(recommendation.nodes, shorten)),
+        format_list(map(shorten, nodes)),
+        f"{wrap_text(shorten(webhook))} Reasons:\n{format_list(map(shorten, reasons))}",
+    ]
     return "\n\n".join(filter(None, sections))
-
-
-def describe_answer(recommendation: Recommendation, outlook: Outlook) -> str:
-    """Return the answer, its subject and its reason."""
-    return f"{outlook.answer.capitalize()} for {recommendation.namespace}/{recommendation.pod}: {outlook.reason}"
 
 
 def list_further_notes(outlook: Outlook) -> list[str]:
@@ -142,11 +141,11 @@ def _format_capacity(amounts: Mapping[str, float] | None) -> str:
     return ", ".join(formats[resource](amount) for resource, amount in (amounts or {}).items())
 
 
-def _format_nodes(nodes: Sequence[RankedNode]) -> list[str]:
+def _format_nodes(nodes: Sequence[RankedNode], shorten: Callable[[str], str]) -> list[str]:
     if not nodes:
         return []
     table = {"Best nodes": [node.name for node in nodes], **tabulate_nodes(nodes, max_risks=1)}
-    columns = [[header, *map(escape_unprintable, cells)] for header, cells in table.items()]
+    columns = [[header, *map(escape_unprintable, map(shorten, cells))] for header, cells in table.items()]
     padded = [[cell.ljust(max(map(len, column)) + 2) for cell in column] for column in columns]
     return [f"  {''.join(row)}".rstrip() for row in zip(*padded, strict=True)]
 

@@ -2,9 +2,11 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Final
 
 from colocation_advisor.report.blocks import Block, Command, Item, Outline, Paragraph, Patch, Section, Table
+from colocation_advisor.report.wording import build_shortener
 from featurestore.records.risks import Answer, Outlook
 from jobs.release_input import UncheckedObject
 from pipeline.formats import count_noun, join_names
@@ -47,7 +49,25 @@ def outline_release(outlooks: Sequence[Outlook], unchecked: Sequence[UncheckedOb
     if any(outlook.patch for outlook in outlooks):
         hint = Paragraph("Add -o kustomize to get the changes to the release as a patch.", is_quiet=True)
         sections.append(Section("", [hint]))
-    return Outline(_write_headline(outlooks, unchecked), sections)
+    return _shorten_names(Outline(_write_headline(outlooks, unchecked), sections))
+
+
+def _shorten_names(outline: Outline) -> Outline:
+    """Give the workloads their short names in the sentences and the table, but not in commands and patches."""
+    blocks = [block for section in outline.sections for block in section.blocks]
+    texts = [block.text for block in blocks if isinstance(block, Item)]
+    texts += [row[0] for block in blocks if isinstance(block, Table) for row in block.rows]
+    shorten = build_shortener(texts)
+
+    def shorten_block(block: Block) -> Block:
+        if isinstance(block, Item):
+            return replace(block, text=shorten(block.text))
+        if isinstance(block, Table):
+            return replace(block, rows=[list(map(shorten, row)) for row in block.rows])
+        return block
+
+    sections = [Section(shorten(each.title), list(map(shorten_block, each.blocks))) for each in outline.sections]
+    return Outline(shorten(outline.headline), sections)
 
 
 def _write_headline(outlooks: Sequence[Outlook], unchecked: Sequence[UncheckedObject]) -> str:

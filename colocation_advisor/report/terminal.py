@@ -3,6 +3,7 @@
 import dataclasses
 import io
 import math
+import re
 import shutil
 import sys
 from collections.abc import Iterator
@@ -16,6 +17,7 @@ from rich.padding import Padding
 from rich.text import Text
 
 from colocation_advisor.report.blocks import (
+    FALLBACK_LABEL,
     Block,
     Command,
     Item,
@@ -29,6 +31,8 @@ from colocation_advisor.report.blocks import (
 )
 from colocation_advisor.report.outline import MAX_RISKS, Extent, outline_report, outline_summary
 from colocation_advisor.report.plan_outline import Detail
+from colocation_advisor.report.problems import count_leading, outline_problems
+from featurestore.findings.ranking import shorten_names
 from featurestore.records.findings import Findings
 from jobs.runtime.json_conversion import escape_unprintable
 from jobs.runtime.text_wrapping import share_width
@@ -72,7 +76,10 @@ _ADDITIONS: Final[tuple[dict[str, Any], ...]] = (
 def render_summary(
     findings: Findings, limit: int | None = None, report_hint: str = "Add --verbose or --html FILE"
 ) -> str:
-    """Render the summary. It fits on one screen, unless a `limit` on rows, a baseline or a breakdown adds to it."""
+    """Render the summary.
+
+    It fits on one screen, unless many critical problems, a `limit` on rows, a baseline or a breakdown add to it.
+    """
     width = _choose_width()
     extent = _choose_extent(findings, width, report_hint)
     if limit is not None:
@@ -102,9 +109,11 @@ def _choose_width() -> int:
 
 def _choose_extent(findings: Findings, width: int, report_hint: str) -> Extent:
     findings = msgspec.structs.replace(findings, baseline=None, breakdown=None)
-    extent = Extent()
+    extent = Extent(problems=count_leading(outline_problems(findings, shorten_names(findings)), 1))
     for addition in _ADDITIONS:
         larger = dataclasses.replace(extent, **addition)
+        if larger.problems < extent.problems:
+            continue
         outline = outline_summary(findings, larger, DEFAULT_LIMIT, report_hint)
         if _measure_height(outline, width) <= _MAX_SUMMARY_LINES:
             extent = larger
@@ -167,12 +176,14 @@ def _render_problem(card: ProblemCard) -> RenderableType:
     grid = rich.table.Table.grid(padding=(0, 2))
     grid.add_column(no_wrap=True)
     grid.add_column(overflow="fold")
-    status = Text(card.status.replace(" ", _UNBREAKABLE_SPACE))
+    status = Text(re.sub(r"(?<![.,;]) ", _UNBREAKABLE_SPACE, card.status))  # A line ends only after a clause.
     label = _text(card.label.upper().ljust(len("critical")), _PROBLEM_STYLES.get(card.label, "bold"))
     grid.add_row(label, Text(" ").join([_text(card.problem.title, "bold"), status]))
     if card.consequence:
         grid.add_row("", _text(card.consequence))
     grid.add_row("", Text(" ").join([_text(f"{card.remedy.label}:", "cyan"), _text(card.remedy.text)]))
+    if card.fallback:
+        grid.add_row("", Text(" ").join([_text(f"{FALLBACK_LABEL}:", "cyan"), _text(card.fallback.title)]))
     return grid
 
 

@@ -1,10 +1,11 @@
 """Phrases and number formats that the terminal summary and the HTML and Markdown reports share."""
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
+from featurestore.findings.ranking import omit_kinds
 from featurestore.records.causes import CAUSES
 from featurestore.records.finding_parts import BaselineCheck, LostTime
 from featurestore.records.findings import (
@@ -33,6 +34,7 @@ from pipeline.formats import (
 )
 from pipeline.objects.workloads import is_batch
 from pipeline.times import format_period
+from pipeline.workload_names import NAME_IN_TEXT, replace_names
 
 CROWDING_HELP: Final = "Crowding is the combined load of many pods, of which none is to blame alone."
 HARM_HELP: Final = (
@@ -45,6 +47,12 @@ OUTCOMES: Final = {"still_there": "still there", "fixed": "fixed", "too_early": 
 
 #: A victim is named if its loss is unknown for more than this share of the period.
 _NOTABLE_GAP_SHARE: Final = 0.1
+
+
+def build_shortener(texts: Iterable[str]) -> Callable[[str], str]:
+    """Return a function that gives the workloads in some sentences their short names, where those are distinct."""
+    names = omit_kinds({name for text in texts for name in NAME_IN_TEXT.findall(text)})
+    return lambda text: replace_names(text, lambda name: names.get(name, name))
 
 
 def choose_time_unit(largest_s: float) -> tuple[str, float]:

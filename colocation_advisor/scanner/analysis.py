@@ -18,7 +18,7 @@ from colocation_advisor.scanner.history import ScanHistory, add_other_nodes, ope
 from colocation_advisor.scanner.options import MAX_DAYS, ScanOptions
 from colocation_advisor.scanner.result import ScanResult
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.breakdown import choose_reference, explain_range, read_range_latency
+from featurestore.findings.breakdown import choose_reference, explain_range, read_range_latency, read_range_timeline
 from featurestore.findings.node_map import read_node_map
 from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
 from featurestore.findings.ranking import Evidence
@@ -207,7 +207,8 @@ def _analyze(
     plots = build_plots(store, cluster, period, findings.slowdowns[:MAX_PLOTS])
     reported_pairs = pairs.loc[[is_reported(name) for name in pairs["victim"]]]
     node_map = store.read(lambda con: read_node_map(con, cluster, findings, memory_bytes=history.node_memory))
-    return ScanResult(findings, history.source, plots, windows, reported_pairs, evidence.loss, node_map)
+    timeline = store.read(lambda con: read_range_timeline(con, cluster, findings.breakdown))
+    return ScanResult(findings, history.source, plots, windows, reported_pairs, evidence.loss, node_map, timeline)
 
 
 def _list_causes(analysis: WindowAnalysis) -> list[KnownCause]:

@@ -7,7 +7,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from colocation_advisor.report.html import render_report
 from colocation_advisor.scanner.result import ScanResult
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import (
@@ -77,7 +76,7 @@ def check_destinations(report: Path | None, patches: Path | None) -> None:
 
 def write_report(result: ScanResult, path: Path) -> None:
     """Write the HTML report of a scan atomically. Raises `BadInput` if that fails."""
-    write_html(render_report(result.findings, result.plots, result.source, result.node_map), path)
+    write_html(result.to_html(), path)
 
 
 def write_html(document: str, path: Path) -> None:

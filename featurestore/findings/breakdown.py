@@ -33,7 +33,7 @@ from featurestore.records.hourly_loss import HOUR, Remainder, floor_hour, to_los
 from featurestore.records.impact import IMPACT
 from featurestore.records.incidents import Incident
 from featurestore.records.problems import Problem
-from featurestore.store.timelines import read_requests, read_rollouts
+from featurestore.store.timelines import Timeline, read_requests, read_rollouts, read_timeline
 from pipeline.formats import (
     count_noun,
     format_change,
@@ -86,6 +86,7 @@ _MIN_BLOCKS: Final = 12
 #: The latency stepped up at a rollout if nine tenths of the later windows were this much slower than those before.
 _MIN_STEP: Final = 0.3
 _BEFORE_STEP_S: Final = 1800
+_MIN_TIME_BEFORE: Final = timedelta(minutes=30)
 
 
 @dataclass(frozen=True)
@@ -146,6 +147,11 @@ def choose_reference(length: timedelta) -> timedelta:
     return max(3 * length, SlowRevision.BLAMED + SlowRevision.COMPARED)
 
 
+def add_time_before(period: Period) -> Period:
+    """Return the period for the chart of a range. It begins earlier by the range's length, or by half an hour."""
+    return Period(period.since - max(period.until - period.since, _MIN_TIME_BEFORE), period.until)
+
+
 def read_range_latency(
     con: DuckDBPyConnection, cluster: str, workload: str, period: Period, findings: Findings
 ) -> RangeLatency:
@@ -186,6 +192,14 @@ def read_range_latency(
         usual_s = fastest["latency_s"].sum() / fastest["requests"].sum()
     slow = _list_slow_periods(rows, inside, float(usual_s))
     return RangeLatency(workload, period, inside, float(usual_s), len(before) > 0, revisions, notes, step, slow)
+
+
+def read_range_timeline(con: DuckDBPyConnection, cluster: str, breakdown: Breakdown | None) -> Timeline | None:
+    """Read the data for the chart of a breakdown, or return None if there is none or its latency was not measured."""
+    if breakdown is None or breakdown.mean_latency_s is None or not (breakdown.since and breakdown.until):
+        return None
+    period = add_time_before(Period(breakdown.since, breakdown.until))
+    return read_timeline(con, cluster, workload=breakdown.workload, period=period)
 
 
 def _list_slow_periods(rows: pd.DataFrame, inside: pd.DataFrame, usual_s: float) -> list[tuple[datetime, datetime]]:

@@ -2,7 +2,6 @@
 
 import hashlib
 import math
-import re
 from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from statistics import median
@@ -14,8 +13,9 @@ from featurestore.records.finding_parts import Action, ActionKind, ComparedOptio
 from featurestore.records.findings import NoisyNeighbour
 from featurestore.records.incidents import SharedResource
 from featurestore.records.shortage_wording import SHORTAGE_WORDING
-from pipeline.formats import format_change, format_cores
-from pipeline.workload_names import FOREIGN_WORKLOAD
+from featurestore.records.verdicts import Signal
+from pipeline.formats import format_change, format_cores, format_duration_change
+from pipeline.workload_names import FOREIGN_WORKLOAD, replace_names
 from rules.remedies.cpu_weights import build_model
 from rules.remedies.model.autoscalers import count_max_replicas
 from rules.remedies.options.reserve import list_memory_notes
@@ -46,7 +46,6 @@ _MECHANISMS: Final = {
     ActionKind.ADD_NODES: "With more nodes, all pods can request the CPU that they use.",
     ActionKind.DRAIN_NODE: "The slowness belongs to the node, so it ends for the pods that leave.",
 }
-_WORKLOAD_NAME: Final = re.compile(r"(?<![\w.-])[\w.-]++(?:/[\w.-]*\w){1,2}")
 #: A sizing tool's request for an aggressor earns a warning if it adds this share to the victim's wait.
 _HARMFUL_WAIT: Final = 0.5
 
@@ -112,13 +111,12 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
 
 
 def _shorten_names(state: PlanState, text: str) -> str:
-    def shorten(match: re.Match[str]) -> str:
-        name = match[0]
+    def shorten(name: str) -> str:
         if state.is_foreign(name):  # A team can write a guess into its objects, and must not learn that it exists.
             return name
         return state.short_names.get(name, name)
 
-    return _WORKLOAD_NAME.sub(shorten, text)
+    return replace_names(text, shorten)
 
 
 def _explain(state: PlanState, findings: Sequence[NoisyNeighbour]) -> str:
@@ -129,7 +127,13 @@ def _explain(state: PlanState, findings: Sequence[NoisyNeighbour]) -> str:
     if worst.slowdown is None and worst.contention:
         return f"{worst.contention.evidence}."
     if contention := worst.contention:
-        return _REASONS[contention.kind].format(victim=worst.victim, evidence=contention.evidence)
+        evidence = contention.evidence
+        harm = worst.harm
+        # The problem's title gives the latency if an incident has measured it, although the model read pressure.
+        if worst.signal == Signal.CPU_PRESSURE and harm.usual_latency_s and harm.latency_s:
+            latency = format_duration_change(harm.usual_latency_s, harm.latency_s)
+            evidence = f"its CPU pressure rose together with its latency ({latency})"
+        return _REASONS[contention.kind].format(victim=worst.victim, evidence=evidence)
     return f"The slowdown of {join_names(list_victims(findings))} comes from {state.describe(worst.aggressor)}."
 
 
@@ -181,5 +185,5 @@ def _list_warnings(state: PlanState, option: Option, findings: Sequence[NoisyNei
         )
     if worst.state is not FindingState.ACTIVE and worst.last_seen:
         yield f"The harm to {worst.victim} was last seen on {worst.last_seen:%Y-%m-%d}."
-    if all(each.is_from_pressure for each in findings):
+    if all(each.is_from_pressure and not each.harm.latency_s for each in findings):
         yield "This rests on pressure, which is weaker evidence than latency."

@@ -78,6 +78,9 @@ def render_timeline(context: Context, timeline: Timeline, workload: str, *, is_t
     """Draw the latency of each replica, if there is any, above the throttling or the neighbours' CPU usage."""
     figure = element("figure", "plot sets-range")
     marks = _list_marks(context, timeline.times, workload=workload) + _mark_rollouts(timeline.rollouts)
+    time_range = context.selection.time_range
+    if time_range and timeline.times[0] < time_range.since.timestamp() <= timeline.times[-1]:
+        marks.append(_Mark(time_range.since.timestamp(), "Start of the range", "--quiet"))
     if any(timeline.latency_s):
         replicas = timeline.replicas if len(timeline.replicas) > 1 else {}
         colours = _choose_colours(replicas)
@@ -265,7 +268,7 @@ def _mark_rollouts(rollouts: Iterable[Rollout]) -> list[_Mark]:
 
 def _explain_marks(marks: Sequence[_Mark]) -> list[Element]:
     colours = {mark.colour for mark in marks}
-    labels = {"bad": "incident", "good": "fixed from here", "fair": "rollout"}
+    labels = {"bad": "incident", "good": "fixed from here", "fair": "rollout", "quiet": "start of the range"}
     return [element("span", f"mark {tone}", label) for tone, label in labels.items() if f"--{tone}" in colours]
 
 

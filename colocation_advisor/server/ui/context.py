@@ -34,7 +34,7 @@ from featurestore.snapshot import Snapshot, iter_rows
 from featurestore.store.database import Store
 from jobs.config import Settings
 from pipeline.errors import BadInput
-from pipeline.workload_names import FOREIGN_WORKLOAD
+from pipeline.workload_names import FOREIGN_WORKLOAD, replace_names
 from rules.webhook_status import WebhookStatus
 
 Row = Mapping[str, Any]
@@ -111,6 +111,8 @@ class Context:
     def read_history(self, read: Callable[..., _Result], **options: object) -> _Result:
         """Call a reader of the stored windows with the cluster, the range, and the workloads that the user may see.
 
+        The option ``period`` replaces the range.
+
         Raises:
             FileNotFoundError: If this server has no store.
         """
@@ -118,8 +120,8 @@ class Context:
         if not store.path.exists():
             raise FileNotFoundError(store.path)
         visible = list(filter(self.owns, self.names)) if self.selection.is_restricted else None
-        period = self.selection.time_range
-        return store.read(lambda con: read(con, self.cluster, period=period, visible=visible, **options))
+        options = {"period": self.selection.time_range, **options}
+        return store.read(lambda con: read(con, self.cluster, visible=visible, **options))
 
     def require(self, parameter: str) -> str:
         """Return a query parameter, or raise `BadInput`."""
@@ -196,6 +198,10 @@ class Context:
     def shorten(self, workload: str) -> str:
         """Return a workload's name, without its kind if that is unambiguous."""
         return self.names.get(workload, workload)
+
+    def shorten_text(self, text: str) -> str:
+        """Apply `shorten` to each name in a sentence."""
+        return replace_names(text, self.shorten)
 
     def url(self, page: str, **parameters: object) -> str:
         """Return the relative URL of a page with the same cluster, namespace and range."""

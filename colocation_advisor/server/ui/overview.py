@@ -1,8 +1,11 @@
-"""The overview: the problems, the map, the totals, what the cards leave out, and what was checked."""
+"""The overview: the problems, their timeline, the map, the totals, what the cards leave out, and what was checked."""
 
 from collections.abc import Sequence
-from datetime import timedelta
+from datetime import UTC, timedelta
+from functools import partial
 from typing import Final
+
+import pyarrow as pa
 
 from colocation_advisor.report.blocks import ProblemCard
 from colocation_advisor.report.html import TOP_PROBLEMS, render_block, render_costs
@@ -10,9 +13,11 @@ from colocation_advisor.report.incidents import describe_shortage
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import outline_scope
 from colocation_advisor.report.problems import (
+    count_leading,
     describe_result,
     outline_problems,
 )
+from colocation_advisor.report.timeline import render_problem_timeline
 from colocation_advisor.report.wording import describe_blind_spots
 from colocation_advisor.server.ui.charts import render_incident, render_trend
 from colocation_advisor.server.ui.context import Content, Context
@@ -30,14 +35,19 @@ from featurestore.findings.acceptance import list_annotation_errors
 from featurestore.findings.harm import rank_urgency, sum_by_hour
 from featurestore.findings.loss_rows import select_loss
 from featurestore.findings.node_map import find_worst_incident
+from featurestore.findings.problems.periods import Span
 from featurestore.findings.published import read_loss
 from featurestore.findings.ranking import shorten_names
 from featurestore.records.causes import Cause
+from featurestore.records.hourly_loss import HOURLY_LOSS
 from featurestore.records.incidents import Incident
+from featurestore.records.problems import Problem
 from pipeline.times import format_time
 
 #: The loss is known by hour, so a shorter period shows the latency instead.
 _MIN_HOURLY_PERIOD: Final = timedelta(hours=12)
+#: A link to a time of harm selects this much more time on both sides.
+_MARGIN: Final = timedelta(minutes=5)
 _MAX_NODES: Final = 6
 _MAX_WARNINGS: Final = 5
 
@@ -63,9 +73,12 @@ def render_overview(context: Context) -> Content:
     names = shorten_names(findings) | context.names
     scope = outline_scope(findings, names, names_unchecked=True)
     checked = panel(scope.title, *map(render_block, scope.blocks), *map(note, findings.notes))
+    period = context.selection.period
+    loss = read_loss(context.snapshot, context.cluster, period) if period else HOURLY_LOSS.empty_table()
     yield element("h1", "", describe_result(findings, problems))
     if problems:
         yield render_problems(context)
+        yield from render_problem_timeline(findings, problems, loss, names, partial(_locate_harm, context))
     yield from render_risks(context, findings.risks)
     if blind_spots := describe_blind_spots(findings):
         yield element("p", "warning", blind_spots)
@@ -78,18 +91,27 @@ def render_overview(context: Context) -> Content:
     if incident:
         title = f"{describe_shortage(incident)} at {format_time(incident.start, findings.until)}"
         yield panel(title, render_incident(context, incident))
-    yield from _render_trend(context, shows_latency=incident is None)
+    yield from _render_trend(context, loss, shows_latency=incident is None)
     yield element("div", "columns", *render_costs(findings, context.link_workload))
     yield from _render_tables(context, problems)
     if problems:
         yield checked
 
 
+def _locate_harm(context: Context, problem: Problem, span: Span | None) -> str:
+    """Return the URL of a problem, with a range around one of its times of harm if that is given."""
+    if span is None:
+        return context.url("problem", name=problem.id)
+    start, end = span
+    since, until = (f"{at.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}" for at in (start - _MARGIN, end + _MARGIN))
+    return context.url("problem", name=problem.id, since=since, until=until)
+
+
 def _render_tables(context: Context, cards: Sequence[ProblemCard]) -> Content:
     """List all problems unless the first cards show them, and the steps and incidents that belong to no problem."""
     findings = context.findings
     problems = []
-    if len(findings.problems) > len(cards[:TOP_PROBLEMS]):
+    if len(findings.problems) > len(cards[: count_leading(cards, TOP_PROBLEMS)]):
         for position, card in enumerate(outline_problems(findings, context.names, findings.problems)):
             problem = card.problem
             keywords = " ".join([*map(context.shorten, problem.victims), *problem.nodes, *problem.findings])
@@ -114,7 +136,7 @@ def _find_leading_incident(context: Context, problems: Sequence[ProblemCard]) ->
     return find_worst_incident([problems[0].worst], context.findings.incidents)
 
 
-def _render_trend(context: Context, *, shows_latency: bool) -> Content:
+def _render_trend(context: Context, loss: pa.Table, *, shows_latency: bool) -> Content:
     period = context.selection.period
     slowed = [pair for pair in context.findings.findings if pair.request_s and context.owns(pair.victim)]
     if period is None or not slowed:
@@ -126,8 +148,6 @@ def _render_trend(context: Context, *, shows_latency: bool) -> Content:
         return
     if namespace := context.selection.namespace:
         loss = select_loss(namespace.select_rows(context.snapshot["hourly_loss"], "victim"), period)
-    else:
-        loss = read_loss(context.snapshot, context.cluster, period)
     history = sum_by_hour(loss, "request_s")
     if len(history) > 1:
         lost_s = {int(hour.timestamp()): seconds for hour, seconds in zip(history.index, history, strict=True)}

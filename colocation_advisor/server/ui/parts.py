@@ -1,15 +1,17 @@
 """Elements and tables that several pages share."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Final, TypeVar
 from xml.etree.ElementTree import Element
 
 from colocation_advisor.report import wording
-from colocation_advisor.report.html import fold_problems, render_block, render_problem
+from colocation_advisor.report.blocks import ProblemCard
+from colocation_advisor.report.html import TOP_PROBLEMS, fold_problems, render_block, render_problem
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.node_map import MAP_TITLE, render_map
 from colocation_advisor.report.outline import measure_loss, outline_risks
-from colocation_advisor.report.problems import outline_problems, read_last_harm
+from colocation_advisor.report.problems import count_leading, outline_problems, read_last_harm
 from colocation_advisor.server.ui.charts import render_timeline, render_usage
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import (
@@ -20,10 +22,11 @@ from colocation_advisor.server.ui.listing import (
     time_cell,
     workload_cell,
 )
+from featurestore.findings.breakdown import add_time_before
 from featurestore.findings.node_map import read_node_map, read_node_memory
 from featurestore.findings.problems.grouping import list_problems
 from featurestore.findings.problems.titles import describe_effect, name_cause
-from featurestore.records.finding_parts import Severity
+from featurestore.records.finding_parts import Action, Severity
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.risks import Risk
 from featurestore.store.timelines import read_timeline, read_usage
@@ -60,11 +63,18 @@ def tiles(figures: Mapping[str, str]) -> Element:
 def render_problems(context: Context, selected: Iterable[Finding] | None = None) -> Element:
     """Show a card for each current problem, or cards that describe only the `selected` findings."""
     problems = None if selected is None else list_problems(context.findings, selected)
+    cards = outline_problems(context.findings, context.names, problems)[:PAGE_SIZE]
     entries = []
-    for card in outline_problems(context.findings, context.names, problems)[:PAGE_SIZE]:
+    for card in cards:
         url = context.url("problem", name=card.problem.id if selected is None else card.worst.id)
-        entries.append(render_problem(card, f"{url}#fix" if card.action else "", url))
-    return fold_problems(entries)
+        entries.append(render_problem(card, partial(locate_step, context, card, url), url))
+    return fold_problems(entries, count_leading(cards, TOP_PROBLEMS))
+
+
+def locate_step(context: Context, card: ProblemCard, problem_url: str, step: Action) -> str:
+    """Return the URL of a step that a card names. The page of the problem itself shows only the card's action."""
+    url = problem_url if step is card.action else context.url("problem", name=step.id)
+    return f"{url}#fix"
 
 
 def render_risks(context: Context, risks: Sequence[Risk]) -> Content:
@@ -87,9 +97,14 @@ def read_stored(context: Context, read: Callable[..., _Result | None], **options
 
 
 def render_history(context: Context, workload: str, first: Sequence[str], *, is_throttled: bool = False) -> Element:
-    """Draw a workload's latency above its throttling, or above its neighbours' usage with those in `first` first."""
+    """Draw a workload's latency above its throttling, or above its neighbours' usage with those in `first` first.
+
+    The chart of a chosen range begins earlier, so that it shows the usual latency too.
+    """
     name = context.shorten(workload)
-    timeline = read_stored(context, read_timeline, workload=workload, first=first)
+    time_range = context.selection.time_range
+    period = add_time_before(time_range) if time_range else None
+    timeline = read_stored(context, read_timeline, workload=workload, first=first, period=period)
     if isinstance(timeline, Element):
         return panel(f"History of {name}", timeline)
     cause = "throttling by its CPU limit" if is_throttled else "CPU usage of its neighbours"
@@ -139,7 +154,8 @@ def list_findings(context: Context, title: str, findings: Sequence[Finding]) -> 
             cause = workload_cell(context, subject.aggressor)
         harm = Cell(describe_effect(finding), position, ("problem", {"name": finding.id}))
         rows.append([workload_cell(context, finding.victim), cause, harm, *_describe_state(context, finding)])
-    headers = ("Victim", "Cause", "Harm", "#Total delay", "#Last seen", "Severity", "State")
+    source = "Culprit" if all(finding.subject.aggressor for finding in findings) else "Culprit or cause"
+    headers = ("Victim", source, "Harm", "#Total delay", "#Last seen", "Severity", "State")
     return Listing(title, headers, rows, page_size=SHORT_PAGE)
 
 

@@ -1,6 +1,6 @@
 """The webhook's decisions, the form that asks for a recommendation, and the trials."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 from xml.etree.ElementTree import Element
 
@@ -10,12 +10,12 @@ from colocation_advisor.report.blocks import Patch
 from colocation_advisor.report.html import build_table, collapse, render_block
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.recommendation import (
-    describe_answer,
     describe_webhook,
     list_further_notes,
     tabulate_nodes,
 )
 from colocation_advisor.report.trial_html import render_trials
+from colocation_advisor.report.wording import build_shortener
 from colocation_advisor.server.api.recommendations import recommend_all
 from colocation_advisor.server.ui.context import Content, Context, Row
 from colocation_advisor.server.ui.listing import (
@@ -52,10 +52,11 @@ _EXAMPLE_KINDS: Final = {
 
 
 def render_placement(context: Context) -> Content:
-    """Show what the webhook did, what it would do, and whether that helps."""
+    """Offer to check a manifest, and show what the webhook did and whether that helps."""
     advice = context.backend.settings.advice
     modes = [f"{mode} in {namespace}" for namespace, mode in advice.namespaces.items()]
     yield element("h1", "", "Placement")
+    yield panel("Ask for a recommendation", _render_form(context), element("div", id="answer", aria_live="polite"))
     yield note(
         f"The webhook's mode is {join_names([f'{advice.mode} by default', *modes], _PAGE_SIZE)}."
         " In mode observe, it records its advice and changes no pod."
@@ -66,7 +67,6 @@ def render_placement(context: Context) -> Content:
     decisions = list_decisions(context, _PAGE_SIZE, **filters)
     yield render_filters(context)
     yield render_listing(context, decisions)
-    yield panel("Ask for a recommendation", _render_form(context), element("div", id="answer", aria_live="polite"))
     yield element("section", "", element("h2", "", "Trials"), _render_trials(context))
 
 
@@ -104,25 +104,28 @@ def render_decision(context: Context) -> Content:
         yield element("p", "", "Workload: ", context.link_workload(row["function"]))
     document = msgspec.json.decode(msgspec.json.encode(row["document"]))  # A stored document is raw JSON.
     nodes = [RankedNode(node["name"], node["score"], node.get("reasons", ())) for node in document.get("nodes", ())]
-    yield panel("Reasons", *_render_nodes(context, nodes), *_render_reasons(document))
+    yield panel("Reasons", *_render_nodes(context, nodes), *_render_reasons(context, document))
 
 
 def render_recommendations(context: Context, body: bytes) -> Content:
     """Answer the form, whose body is what ``POST /v1/recommendations`` accepts."""
-    for result in recommend_all(context.backend.recommend, body, context.query):
+    results = list(recommend_all(context.backend.recommend, body, context.query))
+    shorten = build_shortener([*context.names, *(each.outlook.workload for each in results if each.outlook)])
+    for result in results:
         if outlook := result.outlook:
-            yield element("h3", "", describe_answer(result, outlook))
-            yield from _render_advice(outlook)
+            badge = element("span", f"severity is-{outlook.answer}", outlook.answer.capitalize())
+            yield element("h3", "", badge, f" {shorten(outlook.workload)}: {shorten(outlook.reason)}")
+            yield from _render_advice(outlook, shorten)
         yield from _render_nodes(context, result.nodes)
-        yield element("p", "", describe_webhook(result))
-        yield collapse("All reasons", element("div", "", *_render_reasons(to_jsonable(result))))
+        yield element("p", "", shorten(describe_webhook(result)))
+        yield collapse("All reasons", element("div", "", *_render_reasons(context, to_jsonable(result))))
 
 
-def _render_advice(outlook: Outlook) -> Content:
+def _render_advice(outlook: Outlook, shorten: Callable[[str], str]) -> Content:
     if notes := list_further_notes(outlook):
-        yield bullets(notes)
+        yield bullets(map(shorten, notes))
     if outlook.advice:
-        yield element("p", "", element("strong", "", "Fix: "), outlook.advice)
+        yield element("p", "", element("strong", "", "Fix: "), shorten(outlook.advice))
     lines = []
     if outlook.patch:
         lines = dump_yaml({"spec": outlook.patch["spec"]}).splitlines()
@@ -136,9 +139,9 @@ def _describe_outcome(decision: Row) -> str:
     return str(decision["outcome"]) if decision["satisfiable"] else f"{decision['outcome']}; no node fits"
 
 
-def _render_reasons(document: Row) -> Content:
+def _render_reasons(context: Context, document: Row) -> Content:
     """Render a recommendation in JSON form. That of a decision may be empty, if its namespace exceeded its quota."""
-    sentences = [reason["sentence"] for reason in document.get("reasons", ())]
+    sentences = [context.shorten_text(reason["sentence"]) for reason in document.get("reasons", ())]
     yield bullets(sentences) if sentences else note("No reasons were recorded.")
     if skipped := document.get("skipped_rules"):
         yield element("p", "warning", f"Rules that were late or failed: {', '.join(skipped)}.")
@@ -154,7 +157,8 @@ def _render_nodes(context: Context, nodes: Sequence[RankedNode]) -> Content:
     shown = nodes[:_MAX_NODES]
     columns = tabulate_nodes(shown) | {"Why": ["; ".join(node.reasons) for node in shown]}
     links = [context.link(node.name, "node", name=node.name) for node in shown]
-    rows = [list(row) for row in zip(links, *columns.values(), strict=True)]
+    texts = [map(context.shorten_text, column) for column in columns.values()]
+    rows = [list(row) for row in zip(links, *texts, strict=True)]
     yield build_table("Nodes, best first", ("Node, best first", *columns), rows, len(nodes))
     yield note(
         "The scheduler counts unrequested capacity as free, even if pods use it. Slowdowns only rank the nodes: they"

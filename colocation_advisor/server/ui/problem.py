@@ -1,9 +1,10 @@
-"""The page of one problem: what happened, a chart, the fix, and then its victims, occurrences and other charts.
+"""The page of one problem: what happened, the fix, a chart, and then its victims, occurrences and other charts.
 
 A link can also name one of the problem's findings, incidents or actions. The page then shows that one in full.
 """
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 from xml.etree.ElementTree import Element
 
@@ -22,7 +23,14 @@ from colocation_advisor.server.ui.charts import render_excerpt
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.incidents import list_occurrences, render_story
 from colocation_advisor.server.ui.listing import render_details
-from colocation_advisor.server.ui.parts import list_findings, note, panel, render_history, render_workload_usage
+from colocation_advisor.server.ui.parts import (
+    list_findings,
+    locate_step,
+    note,
+    panel,
+    render_history,
+    render_workload_usage,
+)
 from featurestore.findings.acceptance import identify_acceptance, index_acceptances, list_annotation_errors
 from featurestore.findings.namespaces import disguise, list_team_ids
 from featurestore.findings.problems.grouping import list_problems
@@ -105,16 +113,17 @@ def _render_problem(context: Context, finding: Finding, incident: Incident | Non
         action = context.findings.plan[problem.action]
     position = context.findings.plan.index(action) if action else None
     [card] = outline_problems(context.findings, context.names, [replace(problem, action=position)])
-    yield fold_problems([render_problem(card, "#fix" if action else "", title_tag="h1")])
+    yield fold_problems([render_problem(card, partial(locate_step, context, card, ""), title_tag="h1")])
     if finding.is_withdrawn:
         claim = f"The finding that {name_cause(finding, context.names)} harmed {context.shorten(finding.victim)}"
         yield element("p", "warning", f"{claim} is no longer supported by the data.")
     elif isinstance(finding, NodeFinding):
         yield note(f"{wording.describe_other_cause(finding, context.names)}.")
     charts = _draw_charts(context, finding, incident)
-    yield from charts[:1]
-    if action:
-        yield from _render_fix(context, action, steps)
+    fix = list(_render_fix(context, action, steps)) if action else []
+    # A reader who has selected an occurrence wants to see that first.
+    chart_position = 0 if incident else 1
+    yield from [*fix[:chart_position], *charts[:1], *fix[chart_position:]]
     status = context.webhook.get(finding.id)
     if status and finding.subject.aggressor and finding.state.is_open:
         yield note(status.explanation)

@@ -146,10 +146,13 @@ def render_workload(context: Context) -> Content:
             f"There is no such workload in cluster {context.cluster}. It may have been deleted, or it has"
             f" not been collected yet. {advice}"
         )
-    yield element("h1", "", name)
+    yield element("h1", "", context.shorten(name))
     as_victim, answer = _explain_range(context, name)
-    yield from answer
     suffered = [pair for pair in as_victim.findings.findings if pair.victim == name]
+    history = render_history(context, name, [pair.aggressor for pair in suffered])
+    yield from answer
+    if as_victim.explained:
+        yield history
     caused = [pair for pair in context.findings.findings if pair.aggressor == name]
     involved = [pair for pair in as_victim.findings.findings if name in (pair.victim, pair.aggressor)]
     other_causes = [finding for finding in as_victim.findings.other_causes if name == finding.victim]
@@ -165,7 +168,8 @@ def render_workload(context: Context) -> Content:
         yield render_problems(context, to_others)
     yield from render_risks(context, [risk for risk in context.findings.risks if risk.workload == name])
     yield element("div", "columns", *render_workload_usage(context, name))
-    yield render_history(context, name, [pair.aggressor for pair in suffered])
+    if not as_victim.explained:
+        yield history
     yield from _render_profile(context, name, suffered, caused)
     if charts := list(render_costs(as_victim.findings, context.link_workload, name)):
         yield element("div", "columns", *charts)

@@ -86,9 +86,6 @@ function refresh() {
 
 function updateNavigation() {
   const query = new URLSearchParams(location.search);
-  // Without a cluster in its URL, the overview shows the one with the worst problem. The entries marked data-served
-  // then keep their own default, which is the webhook's cluster.
-  const isGuessed = currentPage() === "overview" && !query.has("cluster");
   const { selected, pages: allowed } = byId("namespaces")?.dataset ?? {};
   if (selected) query.set("namespace", selected);
   if (byId("cluster")) query.set("cluster", byId("cluster").value);
@@ -103,7 +100,7 @@ function updateNavigation() {
   for (const link of document.querySelectorAll("nav a")) {
     const pages = [link.pathname.split("/").at(-1), ...(link.dataset.children ?? "").split(" ")];
     link.ariaCurrent = pages.includes(currentPage()) ? "page" : null;
-    link.search = isGuessed && "served" in link.dataset ? location.search : scope;
+    link.search = scope;
     link.hidden = Boolean(allowed) && !allowed.split(" ").includes(pages[0]);
   }
 }
