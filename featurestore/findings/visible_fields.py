@@ -82,6 +82,7 @@ OWN_ACTION: Final = (
     "reserved_cores",
     "restarts",
     "changes",
+    "proposals",
     "try_first",
     "mechanism",
     "options",

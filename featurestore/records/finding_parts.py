@@ -456,6 +456,22 @@ class HelmValues(msgspec.Struct, frozen=True):
     check_command: str = ""
 
 
+class Edit(msgspec.Struct, frozen=True):
+    """One field that a change sets, in words for a reader.
+
+    Attributes:
+        workload: The workload or its autoscaler, as ``namespace/kind/name``, or a function.
+        field: Such as "CPU request". It names the container if the pod has several.
+        old: The present value, or "none".
+        new: The value after the change.
+    """
+
+    workload: str
+    field: str
+    old: str
+    new: str
+
+
 class Change(msgspec.Struct, frozen=True):
     """One change to an object.
 
@@ -471,6 +487,7 @@ class Change(msgspec.Struct, frozen=True):
         helm: The same change as Helm values, if Helm renders the workload. They include its autoscaler's change.
         pod_resources: The totals of a pod that change, such as ``cpu_request`` in cores or ``memory_limit`` in bytes.
         manifest: A new object to review and create, such as a NodePool of Karpenter.
+        edits: The fields that it sets. A restart or a change to nodes has none.
     """
 
     target: str
@@ -482,6 +499,7 @@ class Change(msgspec.Struct, frozen=True):
     helm: HelmValues | None = None
     pod_resources: dict[str, float] = {}
     manifest: dict[str, Any] | None = None
+    edits: list[Edit] = []
 
 
 class Alternative(msgspec.Struct, frozen=True):
@@ -542,6 +560,8 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
         reserved_cores: The change in the CPU that the cluster reserves.
         restarts: The workloads whose pods restart.
         changes: The changes, in the order in which to apply them.
+        proposals: For a restraint, the changes that the culprit's owner is asked to review. They have no command,
+            and the rest of the plan does not count on them.
         try_first: An in-place resize of one pod, which tests the remedy without a restart.
         options: The options that were compared, this action's first. It is empty for most advice.
         risks: What can go wrong after the changes.
@@ -568,6 +588,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     reserved_cores: float = 0.0
     restarts: list[str] = []
     changes: list[Change] = []
+    proposals: list[Change] = []
     try_first: Change | None = None
     options: list[ComparedOption] = []
     risks: list[str] = []
@@ -578,6 +599,10 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     def is_fix(self) -> bool:
         """Whether it says what to change, and not merely what to look into."""
         return bool(self.changes) or self.kind is ActionKind.RESTRAIN
+
+    def list_edits(self) -> list[Edit]:
+        """Return the fields that its changes or its proposals set, in order. Mere advice has none."""
+        return [edit for change in (*self.changes, *self.proposals) for edit in change.edits]
 
 
 class FindingOutcome(msgspec.Struct, frozen=True, kw_only=True):

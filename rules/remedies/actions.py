@@ -10,7 +10,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from featurestore.records.finding_parts import Action, ActionKind, ComparedOption, ContentionKind, FindingState
+from featurestore.records.finding_parts import (
+    Action,
+    ActionKind,
+    Change,
+    ComparedOption,
+    ContentionKind,
+    FindingState,
+)
 from featurestore.records.findings import NoisyNeighbour
 from featurestore.records.incidents import SharedResource
 from featurestore.records.shortage_wording import SHORTAGE_WORDING
@@ -85,7 +92,7 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
     mechanism = option.mechanism or _MECHANISMS.get(option.kind, "")
     changes = list(draft.changes)
     if option.kind is ActionKind.SEPARATE:  # Only these name other workloads.
-        changes = [replace(change, summary=shorten(change.summary)) for change in changes]
+        changes = [_shorten_change(state, change) for change in changes]
     return Action(
         id=action_id,
         kind=option.kind,
@@ -109,6 +116,11 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
         notes=list(map(shorten, dict.fromkeys(notes))),
         rejected=list(map(shorten, dict.fromkeys(option.rejected))),
     )
+
+
+def _shorten_change(state: PlanState, change: Change) -> Change:
+    edits = [replace(edit, new=_shorten_names(state, edit.new)) for edit in change.edits]
+    return replace(change, summary=_shorten_names(state, change.summary), edits=edits)
 
 
 def _shorten_names(state: PlanState, text: str) -> str:

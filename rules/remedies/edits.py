@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec import structs
 
-from featurestore.records.finding_parts import Change, HelmValues
+from featurestore.records.finding_parts import Change, Edit, HelmValues
 from featurestore.records.incidents import ResourceKind
 from pipeline.formats import format_cores
 from pipeline.objects.workloads import is_batch
@@ -20,6 +20,7 @@ from pipeline.workload_names import WorkloadName
 from rules.affinity.pod_terms import MAX_TOTAL_WEIGHT, explain_missing_selector, split_weight, workload_term
 from rules.framework.advice import Json
 from rules.gitops import wrap_template
+from rules.remedies.changed_fields import NOT_SET, list_edits
 from rules.remedies.delivery.commands import (
     describe_patch,
     describe_setting,
@@ -40,6 +41,7 @@ from rules.remedies.model.pod_cpu import (
     build_cpu_patch,
     list_containers,
     may_have_exclusive_cores,
+    read_amount,
     read_amounts,
     read_settings,
     read_total,
@@ -241,7 +243,9 @@ def _add(draft: Draft, transition: Transition, summary: str) -> Draft:
         step = _patch_template(step, transition, summary, cpu_targets)
     changes = require_order(step).changes
     if doubts:
-        changes = tuple(Change(each.target, each.summary, manager=each.manager) for each in step.changes)
+        changes = tuple(
+            Change(each.target, each.summary, manager=each.manager, edits=each.edits) for each in step.changes
+        )
     notes = [f"No command is given, because {doubt}." for doubt in doubts]
     notes += step.notes
     restarts = draft.restarts
@@ -274,11 +278,15 @@ def _append(step: Draft, change: Change, cluster: Cluster) -> Draft:
     return replace(step, state=state, changes=(*step.changes, change))
 
 
-def _patch_autoscaler(step: Draft, plural: str, autoscaler: Json, patch: Json, summary: str) -> Draft:
+def _patch_autoscaler(
+    step: Draft, plural: str, autoscaler: Json, patch: Json, summary: str, fields: Sequence[tuple[str, str, str]]
+) -> Draft:
+    """Append a change that sets some `fields`, each with its name, its old value and its new value."""
     cluster = step.state.cluster
     metadata = autoscaler["metadata"]
     target = WorkloadName(metadata["namespace"], plural.removesuffix("s"), metadata["name"])
     change = describe_patch(cluster, str(target), autoscaler, patch, summary)
+    change = structs.replace(change, edits=[Edit(change.target, *field) for field in fields])
     patched = apply_patch(autoscaler, patch)
     return _append(step, change, cluster.with_policy(plural, patched))
 
@@ -291,19 +299,23 @@ def _keep_scaling_thresholds(step: Draft, transition: Transition) -> tuple[Draft
         thresholds = autoscalers.find_moved_thresholds(autoscaler, transition.old_spec, transition.new_spec)
         targets: dict[int, Json] = {}
         phrases = []
+        fields = []
         for position, cores in thresholds.items():
+            old_target = f"{autoscalers.read_utilization(autoscaler['spec']['metrics'][position])} %"
             if release and release == find_release(autoscaler) and not transition.vertical_autoscaler:
                 setting = _convert_cpu_target(transition, autoscaler, position, cores)
                 settings.append(setting)
                 targets[position] = {"type": "Utilization", "averageUtilization": setting.patch}
                 phrases.append(f"{setting.patch} % in the same upgrade as the request")
+                fields.append(("CPU target", old_target, f"{setting.patch} %"))
             else:
                 targets[position] = {"type": "AverageValue", "averageValue": format_cores(cores)}
                 phrases.append(f"AverageValue {format_cores(cores)} instead of a utilisation")
+                fields.append(("CPU target", old_target, format_cores(cores)))
         if targets:
             summary = f"CPU target {join_names(phrases)}, so that it scales as before"
             patch = autoscalers.replace_targets(autoscaler, targets)
-            step = _patch_autoscaler(step, autoscalers.HORIZONTAL, autoscaler, patch, summary)
+            step = _patch_autoscaler(step, autoscalers.HORIZONTAL, autoscaler, patch, summary, fields)
     if settings:
         note = f"The autoscaler of {transition.workload} may add pods until all have the new request."
         step = replace(step, notes=(note,))
@@ -318,17 +330,17 @@ def _convert_cpu_target(transition: Transition, autoscaler: Json, position: int,
     if not math.isclose(percent, exact, rel_tol=_MAX_ROUNDING):
         raise Blocked(f"no whole percentage would keep the threshold of the autoscaler {metadata['name']}")
     target = WorkloadName(metadata["namespace"], "horizontalpodautoscaler", metadata["name"])
-    source = metric.get("containerResource") or metric["resource"]
-    previous = source["target"]["averageUtilization"]
-    container = source.get("container", "")
-    return Setting(str(target), CPU_TARGET, percent, previous, container)
+    container = read_mapping(metric, "containerResource").get("container", "")
+    return Setting(str(target), CPU_TARGET, percent, autoscalers.read_utilization(metric), container)
 
 
 def _raise_vertical_minimum(step: Draft, transition: Transition, autoscaler: Json) -> Draft:
     [(container, cpu)] = transition.cpu.items()
     patch = autoscalers.raise_minimum(autoscaler, container, cpu.request)
     summary = f"minAllowed CPU {format_cores(cpu.request)} for the container {container}"
-    step = _patch_autoscaler(step, autoscalers.VERTICAL, autoscaler, patch, summary)
+    old = read_amount(autoscalers.read_container_policy(autoscaler, container).get("minAllowed"))
+    field = (f"minAllowed CPU of {container}", format_cores(old) if old else NOT_SET, format_cores(cpu.request))
+    step = _patch_autoscaler(step, autoscalers.VERTICAL, autoscaler, patch, summary, [field])
     note = f"A VerticalPodAutoscaler sets the request of {transition.workload}. Pods get it as they are replaced."
     return replace(step, notes=(note,))
 
@@ -338,8 +350,9 @@ def _patch_template(step: Draft, transition: Transition, summary: str, cpu_targe
     cluster = step.state.cluster
     workload = transition.workload
     template = cluster.template(workload)
+    edits = list_edits(transition, summary)
     if not cluster.has_manifest(workload):
-        return _append(step, Change(workload, summary), cluster)
+        return _append(step, Change(workload, summary, edits=edits), cluster)
 
     workload = cluster.find_template_holder(workload)
     injected = _list_injected(transition, template)
@@ -353,7 +366,8 @@ def _patch_template(step: Draft, transition: Transition, summary: str, cpu_targe
         # The JSON patch for the containers of a Rollout cannot also carry annotations.
         if not annotation or (own and kind_of(workload) == "Rollout"):
             injector = Manager(f"the settings of the webhook that injects {name}")
-            return _append(step, describe_setting(workload, summary, injector), cluster)
+            change = describe_setting(workload, summary, injector)
+            return _append(step, structs.replace(change, edits=edits), cluster)
         template_patch = apply_patch(template_patch, {"metadata": {"annotations": _annotate(container)}})
         summary += f"; {name} is injected, and follows the annotation {annotation}"
 
@@ -363,7 +377,7 @@ def _patch_template(step: Draft, transition: Transition, summary: str, cpu_targe
         controller = cluster.controller(workload)
         cluster = cluster.with_controller(workload, apply_patch(controller, patch))
     change = describe_patch(cluster, workload, controller, patch, summary)
-    change = structs.replace(change, pod_resources=_list_new_totals(transition))
+    change = structs.replace(change, pod_resources=_list_new_totals(transition), edits=edits)
     if transition.placement and change.patch is None:
         _reject_expressions(workload, transition.placement)
         change = structs.replace(change, summary=f"{change.summary}: {format_json(transition.placement)}")

@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from featurestore.records.finding_parts import Action, ActionKind, Change, PodStarts
+from featurestore.records.finding_parts import Action, ActionKind, Change, Edit, PodStarts
 from featurestore.records.findings import NoisyNeighbour
 from pipeline.formats import format_duration, format_share
 from rules.remedies.actions import identify_action
@@ -168,6 +168,7 @@ def _resize(function: str, starts: PodStarts, avoidable: Sequence[NoisyNeighbour
         summary=f"raise the memory from {starts.memory_mb} to {starts.unshared_memory_mb} MB",
         command=f"{update} {starts.unshared_memory_mb}",
         undo=f"{update} {starts.memory_mb}",
+        edits=[Edit(function, "memory", f"{starts.memory_mb} MB", f"{starts.unshared_memory_mb} MB")],
     )
     return Action(
         id=identify_action(ActionKind.LEAVE_PREWARMED_PODS, function),

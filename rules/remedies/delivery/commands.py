@@ -141,7 +141,7 @@ def describe_setting(target: str, summary: str, manager: Manager, patch: Json | 
 def without_command(change: Change) -> Change:
     """Return a change that must not be pasted. Its patch is kept."""
     undo = "Revert the patch." if change.patch else change.undo
-    return Change(change.target, change.summary, patch=change.patch, undo=undo, manager=change.manager)
+    return replace(change, command="", undo=undo)
 
 
 def _build_patches(kind: str, manifest: Json, patch: Json) -> tuple[Json | list[Json], Json | list[Json]]:

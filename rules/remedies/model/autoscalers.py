@@ -72,8 +72,13 @@ def find_moved_thresholds(autoscaler: Json, old_spec: Json, new_spec: Json) -> d
 
 def convert_threshold(metric: Json, spec: Json, cores: float) -> float:
     """Return the percentage at which a utilisation target adds pods with this spec at a usage of `cores`."""
+    return read_utilization(metric) * cores / (read_threshold(metric, spec) or 0.0)
+
+
+def read_utilization(metric: Json) -> int:
+    """Return the percentage of a utilisation target."""
     percent: int = metric[_find_source_key(metric)]["target"]["averageUtilization"]
-    return percent * cores / (read_threshold(metric, spec) or 0.0)
+    return percent
 
 
 def replace_targets(autoscaler: Json, targets: Mapping[int, Json]) -> Json:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from featurestore.records.finding_parts import Action
+from featurestore.records.finding_parts import Action, Edit
 from featurestore.records.findings import Findings, MemoryLimit
 from rules.framework.advice import Json
 from tests.support.assessments import judge_and_plan
@@ -27,6 +27,14 @@ def test_the_limit_rises_by_half_and_the_request_covers_the_old_limit(before: st
     [change] = action.changes
     assert change.command.endswith(f"-c app --requests=memory={after} --limits=memory=1536Mi")
     assert "delay" not in action.reason
+
+
+def test_the_edits_name_each_field_with_its_container_and_both_values() -> None:
+    [action] = plan(workload(WEB, ["n1"], sized("proxy", "64Mi", "128Mi"), sized()))
+    assert action.list_edits() == [
+        Edit(WEB, "memory request of app", "256Mi", "1Gi"),
+        Edit(WEB, "memory limit of app", "1Gi", "1536Mi"),
+    ]
 
 
 def test_steady_growth_is_mentioned() -> None:
