@@ -234,7 +234,8 @@ def _describe_measured_latency(rows: Sequence[Mapping[str, Any]], snapshot: "Sna
     for cluster in sorted({cluster for cluster, _, _ in pairs}):
         for finding in read_findings(snapshot, cluster, with_neighbours=False).findings:
             if finding.harm.latency_s and (cluster, finding.victim, finding.aggressor) in pairs:
-                yield f"Measured for {finding.victim} next to {finding.aggressor}: {describe_effect(finding)}."
+                [pair] = _shorten([finding.subject._asdict()], snapshot, "victim", "aggressor")
+                yield f"Measured for {pair['victim']} next to {pair['aggressor']}: {describe_effect(finding)}."
 
 
 def _shorten(rows: Sequence[Mapping[str, Any]], snapshot: "Snapshot", *columns: str) -> list[dict[str, Any]]:
@@ -257,7 +258,8 @@ def _explain_pair(
     context: typer.Context, victim: str, aggressor: str, cluster: str | None, node_type: str | None, output: Format
 ) -> None:
     from colocation_advisor.cli.pair_explanation_text import render_explanation
-    from colocation_advisor.report.pair_evidence import explain
+    from colocation_advisor.report.pair_evidence import explain, list_short_names
+    from colocation_advisor.report.wording import shorten_text
 
     settings = read_settings(context)
     snapshot = read_snapshot(settings)
@@ -265,7 +267,8 @@ def _explain_pair(
         require_cluster(cluster, settings, snapshot)
     explanations = explain(settings, snapshot, victim, aggressor, cluster, node_type)
     if output is Format.table:
-        typer.echo("\n".join(map(render_explanation, explanations)), nl=False)
+        text = "\n".join(map(render_explanation, explanations))
+        typer.echo(shorten_text(text, list_short_names(snapshot)), nl=False)
     else:
         typer.echo(render_document(explanations, output), nl=False)
 

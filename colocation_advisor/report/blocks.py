@@ -85,10 +85,8 @@ class Table:
 
     def drop_empty_columns(self) -> Self:
         """Return the table without the columns in which every row has zero or no value."""
-        kept = [0]
-        for column in range(1, len(self.headers)):
-            if not _EMPTY_CELLS.issuperset(row[column] for row in self.rows):
-                kept.append(column)
+        columns = enumerate(zip(*self.rows, strict=True))
+        kept = [position for position, cells in columns if not _EMPTY_CELLS.issuperset(cells)]
         headers = [self.headers[column] for column in kept]
         return replace(self, headers=headers, rows=[[row[column] for column in kept] for row in self.rows])
 

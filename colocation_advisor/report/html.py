@@ -31,6 +31,7 @@ from colocation_advisor.report.incidents import describe_shortage, summarize_inc
 from colocation_advisor.report.markup import element, to_html
 from colocation_advisor.report.node_map import MAP_TITLE, render_map
 from colocation_advisor.report.outline import SCOPE_TITLE, outline_report
+from colocation_advisor.report.plan_outline import EDITS_TITLE
 from colocation_advisor.report.plots import (
     DrawTimeline,
     render_incident,
@@ -250,6 +251,8 @@ def _render_findings(findings: Findings, plots: Plots, node_map: NodeMap | None,
             map_position = len(page)
             continue
         page.append(render_section(section))
+        if section.title == EDITS_TITLE:
+            map_position = len(page)
         if section.title == SCOPE_TITLE:
             page.append(element("div", "columns", *render_costs(findings, names.__getitem__)))
         if isinstance(section.blocks[-1], Ranking):

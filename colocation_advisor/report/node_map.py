@@ -79,7 +79,7 @@ def _draw_pods(
     left = 0.0
     for pod in load.pods[:_MAX_PODS]:
         share = pod.usage / width
-        title = element("title", "", f"{pod.name}: {format_usage(pod.usage, resource)}")
+        title = element("title", "", f"{names.get(pod.name, pod.name)}: {format_usage(pod.usage, resource)}")
         box = element("svg", f"pod {pod.role}", title, x=f"{left:.2%}", width=f"{share:.2%}")
         box.append(element("rect", width="100%", height="100%"))
         if share >= _MIN_LABELLED_SHARE:

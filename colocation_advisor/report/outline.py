@@ -11,7 +11,7 @@ from colocation_advisor.report import wording
 from colocation_advisor.report.acceptance import ACCEPT_TITLE, outline_acceptances
 from colocation_advisor.report.blocks import Block, Item, Outline, Paragraph, ProblemCard, Ranking, Section, Table
 from colocation_advisor.report.incidents import outline_incidents
-from colocation_advisor.report.plan_outline import Detail, outline_action
+from colocation_advisor.report.plan_outline import EDITS_TITLE, Detail, outline_action, tabulate_edits
 from colocation_advisor.report.problems import describe_result, describe_state, outline_problems
 from featurestore.findings.acceptance import list_acceptable, list_annotation_errors
 from featurestore.findings.breakdown import LOSS_NAMES
@@ -41,6 +41,8 @@ SCOPE_TITLE: Final = "What was checked"
 MAX_RISKS: Final = 3
 #: A cell of the report lists at most this many workloads.
 _MAX_NAMES: Final = 30
+#: A fix often sets a request and a limit, or the same field of two workloads.
+_EDITS_PER_FIX: Final = 2
 #: Causes with a smaller share of a service's lost time are left out.
 _MIN_SHARE: Final = 0.01
 
@@ -82,7 +84,7 @@ class Extent:
 def outline_summary(findings: Findings, extent: Extent, rows: int, report_hint: str) -> Outline:
     """Outline who is to blame and what to do first.
 
-    `rows` limits the verdicts on a baseline, and `report_hint` says how to get the whole report.
+    `rows` limits the tables, and `report_hint` says how to get the whole report.
     """
     names = shorten_names(findings)
     problems = outline_problems(findings, names)
@@ -92,6 +94,7 @@ def outline_summary(findings: Findings, extent: Extent, rows: int, report_hint: 
         describe_result(findings, problems),
         outline_breakdown(findings.breakdown, names),
         _limit_problems(problems, extent.problems),
+        outline_edits(problems[: extent.problems], names, rows),
         outline_risks(findings.risks, names, extent.risks, Detail.TITLE),
         _outline_blind_spots(findings),
         _outline_baseline(findings, names, rows),
@@ -122,6 +125,7 @@ def outline_report(findings: Findings, pairs: int, rows: int) -> Outline:
         describe_result(findings, problems),
         outline_breakdown(findings.breakdown, names),
         _limit_problems(problems, max(pairs, rows)),
+        outline_edits(problems[: max(pairs, rows)], names, rows),
         outline_risks(findings.risks, names),
         _outline_blind_spots(findings),
         _outline_baseline(findings, names, rows),
@@ -146,6 +150,12 @@ def _tabulate(title: str, headers: Sequence[str], rows: Sequence[Sequence[str]],
         return None
     table = Table(title, headers, rows[:limit], len(rows)).drop_empty_columns()
     return Section(title, [table])
+
+
+def outline_edits(problems: Sequence[ProblemCard], names: Names, limit: int) -> Section:
+    """Tabulate what the fixes of some problems set. The table has room for `limit` fixes of the usual size."""
+    actions = [card.action for card in problems if card.action]
+    return Section(EDITS_TITLE, list(tabulate_edits(actions, names, _EDITS_PER_FIX * limit)))
 
 
 def outline_risks(

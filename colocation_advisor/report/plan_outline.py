@@ -1,6 +1,6 @@
 """Outline an action of the plan. It shows all of its changes, in order and after its warnings, or none of them."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from enum import IntEnum, auto
 from itertools import takewhile
 from typing import Final
@@ -16,6 +16,7 @@ from pipeline.yaml_output import dump_yaml
 from rules.remedies.comparison import DOING_NOTHING
 from rules.remedies.delivery.helm_values import CPU_TARGET
 
+EDITS_TITLE: Final = "What the fixes change"
 _MAX_RESTARTS: Final = 4
 _MAX_MANAGERS: Final = 2
 _MAX_OPTIONS: Final = 3
@@ -62,7 +63,8 @@ def outline_action_page(action: Action, names: Names, days: float) -> list[Secti
     The commands form one block to copy, which stops at the first error.
     """
     pasted = list(takewhile(lambda change: change.command, action.changes))
-    blocks: list[Block] = [Item("Change", _summarize_change(change, names)) for change in pasted]
+    blocks: list[Block] = list(tabulate_edits([action], names))
+    blocks += [Item("Change", _summarize_change(change, names)) for change in pasted if not change.edits]
     blocks += _describe_cost(action, names)
     blocks += [Risk("Risk", risk) for risk in action.risks]
     if pasted:
@@ -79,6 +81,14 @@ def outline_action_page(action: Action, names: Names, days: float) -> list[Secti
     }
     sections = [Section(title, content, is_collapsed=True) for title, content in folded.items() if content]
     return [Section("", blocks), *sections]
+
+
+def tabulate_edits(actions: Iterable[Action], names: Names, limit: int | None = None) -> Iterator[Table]:
+    """Yield a table of at most `limit` of the fields that some actions set, unless they set none."""
+    edits = dict.fromkeys(edit for action in actions for edit in action.list_edits())
+    rows = [(names.get(edit.workload, edit.workload), edit.field, edit.old, edit.new) for edit in edits]
+    if rows:
+        yield Table(EDITS_TITLE, ("Workload", "Field", "Old value", "New value"), rows[:limit], len(rows))
 
 
 def _describe_reason(action: Action) -> Item:

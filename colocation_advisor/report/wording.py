@@ -3,6 +3,7 @@
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
+from functools import partial
 from typing import Final
 
 from featurestore.findings.ranking import omit_kinds
@@ -52,7 +53,12 @@ _NOTABLE_GAP_SHARE: Final = 0.1
 def build_shortener(texts: Iterable[str]) -> Callable[[str], str]:
     """Return a function that gives the workloads in some sentences their short names, where those are distinct."""
     names = omit_kinds({name for text in texts for name in NAME_IN_TEXT.findall(text)})
-    return lambda text: replace_names(text, lambda name: names.get(name, name))
+    return partial(shorten_text, names=names)
+
+
+def shorten_text(text: str, names: Names) -> str:
+    """Give the workloads in a sentence their short names."""
+    return replace_names(text, lambda name: names.get(name, name))
 
 
 def choose_time_unit(largest_s: float) -> tuple[str, float]:
@@ -80,7 +86,7 @@ def describe_other_cause(finding: OtherCause, names: Names) -> str:
     else:
         place = f"{finding.node}, {_describe_periods(finding.periods)}"
     if finding.detail:
-        place += f"; {finding.detail}"
+        place += f"; {shorten_text(finding.detail, names)}"
     return place
 
 

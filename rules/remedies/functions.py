@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from featurestore.findings.ranking import omit_kinds
 from featurestore.records.finding_parts import Action, ActionKind, Change, Edit, PodStarts
 from featurestore.records.findings import NoisyNeighbour
 from pipeline.formats import format_duration, format_share
@@ -77,10 +78,11 @@ def propose(
 def _describe_obstacle(findings: Sequence[NoisyNeighbour], reach: WebhookReach) -> Action:
     aggressor = findings[0].aggressor
     victims = list_victims(findings)
+    name = omit_kinds({aggressor, *victims})[aggressor]
     return Action(
         id=identify_action(ActionKind.REDUCE_USAGE, f"functions {aggressor}"),
         kind=ActionKind.REDUCE_USAGE,
-        title=f"Run {aggressor} on other nodes: the webhook does not keep {join_names(victims)} away from it.",
+        title=f"Run {name} on other nodes: the webhook does not keep {join_names(victims)} away from it.",
         reason=reach.obstacles[victims[0], aggressor],
         victims=victims,
         findings=[finding.rank for finding in findings],

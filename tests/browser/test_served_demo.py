@@ -253,6 +253,18 @@ def test_the_worst_problem_its_severity_and_its_fix_need_no_scrolling(overview: 
     expect(entry).to_be_in_viewport(ratio=1)
 
 
+def test_the_timeline_leads_to_the_kill_whose_change_needs_no_scrolling(overview: BrowserTab) -> None:
+    page = overview.page
+    page.set_viewport_size({"width": 1360, "height": 900})
+    expect(page.locator(".lanes .is-critical rect")).to_have_css("fill", "rgb(168, 35, 28)")
+    page.locator(".lanes .is-critical a").click()
+    expect(page).to_have_url(re.compile("problem.*since=.*until="))
+    expect(page.locator("#fix tbody tr").first).to_have_text("shop/sessionsmemory requestnone2304Mi")
+    for part in ("#fix table", "#fix .risk", "#fix .copyable"):
+        expect(page.locator(part).first).to_be_in_viewport(ratio=1)
+    assert page.evaluate("scrollY") == 0
+
+
 def test_a_preset_keeps_the_cluster_whose_total_agrees_with_the_api(demo: Demo, overview: BrowserTab) -> None:
     overview.page.select_option("#range", "now-6h")
     expect(overview.page).to_have_url(re.compile("cluster=before-fix&since=now-6h"))
@@ -272,7 +284,7 @@ def test_one_click_leads_to_the_evidence_and_a_command_to_copy(demo: Demo, overv
     [action, *_] = httpx.get(f"{demo.url}/v1/findings?cluster=before-fix").json()["plan"]
     command = " &&\n".join(change["command"] for change in action["changes"])
     page.get_by_role("link", name=action["title"]).click()
-    expect(page.locator("#fix + .columns")).to_contain_text("proposed request 2304Mi")
+    expect(page.locator("#fix ~ .columns").first).to_contain_text("proposed request 2304Mi")
     expect(page.locator("#fix .lead")).to_be_in_viewport()
     button = page.locator(".copyable:visible").get_by_role("button")
     button.click()
@@ -304,11 +316,14 @@ def test_selected_cluster_stays_selected(overview: BrowserTab) -> None:
     expect(overview.page.locator("tbody tr")).to_have_count(2)
 
 
-def test_the_first_page_leads_to_classes_decisions_and_requirements(demo: Demo, tab: BrowserTab) -> None:
+def test_the_tabs_keep_the_cluster_and_link_to_the_served_one(demo: Demo, tab: BrowserTab) -> None:
     for entry, text in (("Workloads", "sensitive"), ("Placement", "patched"), ("Requirements", "apart from PE 2")):
         tab.page.goto(demo.url)
         tab.wait()
         tab.page.get_by_role("navigation").get_by_role("link", name=entry).click()
+        expect(tab.page.locator("#content h1")).to_have_text(entry)
+        expect(tab.page.locator("#cluster")).to_have_value("before-fix")
+        tab.page.get_by_role("link", name="services", exact=True).click()
         expect(tab.page.locator("tbody").filter(has_text=text).first).to_be_visible()
 
 
@@ -333,6 +348,7 @@ def test_form_recommends_or_names_the_error_and_decisions_have_reasons(demo: Dem
     page.goto(f"{demo.url}/ui/placement")
     page.click("#recommend button")
     expect(page.locator("#answer")).to_contain_text("podAntiAffinity")
+    expect(page.locator("#answer h3")).to_contain_text("Risky platform/")
     assert tab.violations() == []
     page.fill("#manifest", "a: b: c")
     page.click("#recommend button")

@@ -53,7 +53,7 @@ def test_link_survives_the_sign_in_and_no_script_can_read_the_token(chromium: Br
         for token, text in (
             ("wrong", "rejected this token"),
             ("may-metrics", "ClusterRole viewer"),
-            ("may-read", WEB),
+            ("may-read", "shop/web"),
         ):
             page.fill("#token", token)
             page.keyboard.press("Enter")
@@ -143,7 +143,7 @@ def test_the_map_of_1000_nodes_is_small_and_begins_with_the_worst(chromium: Brow
         assert "of 1,000 nodes" in page.inner_text("main")
         assert len(page.content().encode()) <= 1_000_000
         card.get_by_role("link", name="shop/web").click()
-        expect(page.locator("#content h1")).to_have_text(WEB)
+        expect(page.locator("#content h1")).to_have_text("shop/web")
 
 
 def test_one_crowded_node_with_long_names_and_no_memory_fits(chromium: Browser, tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """Ask the command, the API and the web UI why the service of `tests.support.slow_afternoon` was slow."""
 
 import json
+import re
 from collections.abc import Iterator
 from types import SimpleNamespace
 
@@ -107,6 +108,14 @@ def test_a_team_gets_its_answer_without_foreign_names(store):
     assert rollout["breakdown"]["main_cause"] == "rollout"
 
 
+def test_the_report_on_a_range_begins_with_its_latency_and_the_time_before(store, tmp_path):
+    options = [f"--{name}={value}" for name, value in ask("12:00", "12:10").items()]
+    run_command(store.path.parent, "findings", *options, f"--html={tmp_path / 'report.html'}")
+    chart = (tmp_path / "report.html").read_text(encoding="utf-8").partition("<article")[0]
+    assert re.findall(r'class="time"[^>]*>([^<]+)', chart) == ["Jan 5 11:30", "11:40", "11:50", "12:00"]
+    assert 'class="busy" x="76.9%"' in chart  # 30 of the 39 minutes between the first and the last window
+
+
 @needs_chromium
 def test_the_page_answers_for_times_in_the_zone_of_the_browser(chromium: Browser, url: str) -> None:
     answers = {
@@ -126,5 +135,8 @@ def test_the_page_answers_for_times_in_the_zone_of_the_browser(chromium: Browser
             assert answer in page.inner_text("#why")
             assert page.input_value("#from") == f"2026-01-05T{since}"
             assert page.locator("article.entry").count() == (0 if "not" in answer else 1)
+        chart = json.loads(page.locator("#why + .panel [data-chart]").first.get_attribute("data-chart"))
+        # The range began at 14:50 UTC and is 50 minutes long, so the chart begins at 14:00.
+        assert chart["times"][0] == (START + 4 * HOUR).timestamp()
         assert page.locator(".key .mark", has_text="rollout").count() == 2
         assert (tab.errors, tab.violations()) == ([], [])

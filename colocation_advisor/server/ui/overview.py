@@ -1,4 +1,4 @@
-"""The overview: the problems, their timeline, the map, the totals, what the cards leave out, and what was checked."""
+"""The overview: the problems with their times and changes, the map, the totals, the rest, and what was checked."""
 
 from collections.abc import Sequence
 from datetime import UTC, timedelta
@@ -11,7 +11,7 @@ from colocation_advisor.report.blocks import ProblemCard
 from colocation_advisor.report.html import TOP_PROBLEMS, render_block, render_costs
 from colocation_advisor.report.incidents import describe_shortage
 from colocation_advisor.report.markup import element
-from colocation_advisor.report.outline import outline_scope
+from colocation_advisor.report.outline import outline_edits, outline_scope
 from colocation_advisor.report.problems import (
     count_leading,
     describe_result,
@@ -22,7 +22,7 @@ from colocation_advisor.report.wording import describe_blind_spots
 from colocation_advisor.server.ui.charts import render_incident, render_trend
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.incidents import list_incidents
-from colocation_advisor.server.ui.listing import SHORT_PAGE, Cell, Listing, count_cell, render_listings
+from colocation_advisor.server.ui.listing import PAGE_SIZE, SHORT_PAGE, Cell, Listing, count_cell, render_listings
 from colocation_advisor.server.ui.parts import (
     note,
     panel,
@@ -79,6 +79,9 @@ def render_overview(context: Context) -> Content:
     if problems:
         yield render_problems(context)
         yield from render_problem_timeline(findings, problems, loss, names, partial(_locate_harm, context))
+    edits = outline_edits(problems[: count_leading(problems, TOP_PROBLEMS)], names, PAGE_SIZE)
+    if edits.blocks:
+        yield element("section", "", element("h2", "", edits.title), *map(render_block, edits.blocks))
     yield from render_risks(context, findings.risks)
     if blind_spots := describe_blind_spots(findings):
         yield element("p", "warning", blind_spots)

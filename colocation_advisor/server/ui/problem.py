@@ -126,7 +126,7 @@ def _render_problem(context: Context, finding: Finding, incident: Incident | Non
     yield from [*fix[:chart_position], *charts[:1], *fix[chart_position:]]
     status = context.webhook.get(finding.id)
     if status and finding.subject.aggressor and finding.state.is_open:
-        yield note(status.explanation)
+        yield note(context.shorten_text(status.explanation))
     yield from _render_tables(context, problem)
     yield from charts[1:]
     yield from _render_acceptances(context, [finding, *members])

@@ -226,15 +226,15 @@ def render_pair(context: Context) -> Content:
     for explanation in explanations:
         node_type = f" on node type {explanation['node_type']}" if explanation["node_type"] else ""
         label = "Before the fix" if pairs and all(pair.is_solved for pair in pairs) else "Result"
-        result = element("p", "", f"{label}: {explanation['summary']}.")
-        details = element("div", "", *_render_explanation(explanation))
+        result = element("p", "", f"{label}: {context.shorten_text(explanation['summary'])}.")
+        details = element("div", "", *_render_explanation(context, explanation))
         if pairs:  # What was measured is above, and can differ.
             details.insert(0, note(ESTIMATE_HELP))
             details = collapse(ESTIMATE_TITLE, details)
         yield panel(f"Verdict{node_type}: {explanation['verdict']}", result, details)
 
 
-def _render_explanation(explanation: Row) -> Content:
+def _render_explanation(context: Context, explanation: Row) -> Content:
     yield element("p", "", f"{capitalize(explanation['meaning'])}.")
     sections = {
         "Evidence": list(describe_evidence(explanation)),
@@ -244,7 +244,7 @@ def _render_explanation(explanation: Row) -> Content:
     for title, sentences in sections.items():
         if sentences:
             yield element("h3", "", title)
-            yield bullets(sentences)
+            yield bullets(map(context.shorten_text, sentences))
 
 
 def _render_profile(

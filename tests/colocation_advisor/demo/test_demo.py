@@ -71,7 +71,8 @@ def test_output_shows_every_part_in_75_lines(demo_run: DemoRun) -> None:
     lines = text.splitlines()
     assert len(lines) <= 75
     assert max(map(len, lines)) <= 100
-    assert re.findall(r"^\d\. .*\((recorded|example)", text, re.MULTILINE) == 4 * ["recorded"] + 4 * ["example"]
+    sources = re.findall(r"^\d\. .*\((recorded|example)", text, re.MULTILINE)
+    assert sources == 4 * ["recorded"] + 4 * ["example"] + ["recorded"]
     assert f"Best node:   {result.recommendation.nodes[0].name}" in text
     assert re.search(r"Patch: +avoid the pods of .*shop/transcode", text)
     assert "fwall fits on edge with score 9; optional hardware: nvidia.com/gpu 1" in text
@@ -86,7 +87,7 @@ def test_output_shows_every_part_in_75_lines(demo_run: DemoRun) -> None:
 def test_output_goes_from_harm_to_a_proven_fix(demo_run: DemoRun) -> None:
     text = demo_run.output
     assert re.search("CRITICAL +batch/importer.*killed once.*Fix: Request memory", " ".join(text.splitlines()[:24]))
-    assert text.count("SOLVED") == 2
+    assert " ".join(text.splitlines()[-24:]).count("SOLVED") == 2
     for amount in ("2304Mi", "3584Mi", "250m"):  # The plan, the applied command and the receipt agree.
         assert re.search(f"Fix: .*{amount}.*={amount}.*Proof: .*{amount}", text, re.DOTALL)
     # The recorder measured 8.14 % and -0.67 %.

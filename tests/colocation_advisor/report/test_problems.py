@@ -10,12 +10,14 @@ import pytest
 from msgspec.structs import replace
 from rich.text import Text
 
+from colocation_advisor.report.blocks import Item
 from colocation_advisor.report.html import render_report
 from colocation_advisor.report.incidents import outline_incidents, tell_incident
 from colocation_advisor.report.markdown import render_markdown
 from colocation_advisor.report.plan_outline import format_gain, outline_action_page
+from colocation_advisor.report.problems import outline_problems
 from colocation_advisor.report.terminal import render_summary
-from featurestore.findings.problems.grouping import add_problems
+from featurestore.findings.problems.grouping import add_problems, list_problems
 from featurestore.findings.ranking import Evidence, build_findings
 from featurestore.incidents.loss import tabulate_loss
 from featurestore.records.causes import IncidentCause
@@ -23,14 +25,23 @@ from featurestore.records.finding_parts import (
     Action,
     Change,
     Circumstances,
+    ComparedOption,
     Contention,
     ContentionKind,
+    Edit,
     FindingState,
     Harm,
     Receipt,
     Severity,
 )
-from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, NotAssessed, WorkOutsidePods
+from featurestore.records.findings import (
+    CpuLimit,
+    Findings,
+    NoisyNeighbour,
+    NotAssessed,
+    SharedBackend,
+    WorkOutsidePods,
+)
 from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentVictim, SharedResource
 from featurestore.schemas import NODE_CAUSES
 from pipeline.records import Period
@@ -52,7 +63,10 @@ FIX = Action(
     reason="",
     victims=["db"],
     finding_ids=[KILL.id],
-    changes=[Change("db", "", "kubectl a", undo="kubectl undo"), Change("leak", "", "kubectl b")],
+    changes=[
+        Change("db", "", "kubectl a", undo="kubectl undo", edits=[Edit("db", "memory request", "none", "2Gi")]),
+        Change("leak", "", "kubectl b", edits=[Edit("leak", "memory request", "64Mi", "3Gi")]),
+    ],
 )
 
 
@@ -82,6 +96,8 @@ def test_problems_are_sorted_by_severity_and_solved_ones_come_last(render: Calla
         "api was slowed down by its own CPU limit",
         "old took",
         "It held.",
+        "Old value",
+        "64Mi",
         "What to do",
     ]
     assert sorted(phrases, key=text.index) == phrases
@@ -101,9 +117,30 @@ def test_a_hot_cluster_has_its_worst_problem_in_the_first_24_lines(monkeypatch: 
     assert re.findall(r"(hog-\d+) \(", " ".join(" ".join(lines).split())) == ["hog-70", "hog-80", "hog-90"]
 
 
-def test_seven_culprits_are_named_with_their_resource_and_victim() -> None:
-    text = render_summary(report(findings=[replace(KILL, aggressor=f"leak-{number}") for number in range(7)]))
-    assert text.count("took the node's memory, and db was OOM-killed") == 7
+def test_ten_critical_problems_are_shown_even_if_they_exceed_the_screen() -> None:
+    kills = [replace(KILL, aggressor=f"leak-{number}") for number in range(12)]
+    plan = [replace(FIX, rank=rank, title="Long. " * 60, finding_ids=[kill.id]) for rank, kill in enumerate(kills, 1)]
+    findings = report(findings=kills, plan=plan)
+    page = render_report(findings, {}, "").partition("More problems")[0]
+    for text in (render_summary(findings), page):
+        assert text.count("took the node's memory, and db was OOM-killed") == 10
+
+
+@pytest.mark.parametrize("render", [render_summary, lambda each: render_markdown(each, 10)])
+def test_advice_names_its_fallback_by_title(render: Callable[[Findings], str]) -> None:
+    advice = replace(FIX, kind="restrain", title="Ask the owner.", changes=[])
+    others = [replace(advice, rank=rank, finding_ids=[]) for rank in (2, 3)]
+    text = render(report(findings=[KILL], plan=[advice, *others, replace(FIX, rank=4)]))
+    assert re.search(r"Advice:\W+Ask the owner\W+Fallback:\W+Request memory", text)
+    assert "step 4" not in text.lower()
+
+
+def test_the_fix_of_a_possibly_related_problem_is_labelled_as_such() -> None:
+    joined = SharedBackend(victim="web", harm=Harm(request_s=9), part_of=KILL.problem_id, is_consequence=True)
+    answer = Findings(other_causes=[joined], plan=[FIX])  # The answer about web has none of db's findings.
+    [problem] = list_problems(answer, [joined])
+    [card] = outline_problems(answer, {"web": "web"}, [replace(problem, action=0)])
+    assert card.remedy == Item("Fix for the possibly related problem", "Request memory.")
 
 
 def test_a_healthy_cluster_is_told_what_was_checked_and_what_was_not() -> None:
@@ -118,10 +155,16 @@ def test_a_short_period_has_no_gain_per_day() -> None:
     assert "2 h a day" in format_gain(action, days=7)
 
 
-def test_an_action_has_one_block_to_copy_and_folds_its_undo() -> None:
-    main, undo = outline_action_page(FIX, {}, 1)
-    assert main.blocks[-1].lines == ["kubectl a &&", "kubectl b"]
-    assert (undo.is_collapsed, undo.blocks[-1].text) == (True, "kubectl undo")
+def test_an_action_begins_with_its_change_and_risk_and_folds_the_rest() -> None:
+    options = [ComparedOption(title="Request memory.", restarted_pods=2), ComparedOption(title="Move.", nodes=0)]
+    action = replace(FIX, risks=["It may stall."], notes=["Mind the quota."], options=options)
+    main, notes, compared, undo = outline_action_page(action, {}, 1)
+    edits, risk, commands, _ = main.blocks
+    assert edits.rows == [("db", "memory request", "none", "2Gi"), ("leak", "memory request", "64Mi", "3Gi")]
+    assert (risk.text, commands.lines) == ("It may stall.", ["kubectl a &&", "kubectl b"])
+    assert [section.is_collapsed for section in (main, notes, compared, undo)] == [False, True, True, True]
+    assert compared.blocks[0].headers == ["Option", "#Restarts"]
+    assert undo.blocks[-1].text == "kubectl undo"
 
 
 def test_a_solved_slowdown_shows_only_the_latencies_of_its_receipt() -> None:

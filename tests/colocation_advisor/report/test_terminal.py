@@ -86,6 +86,16 @@ def test_summary_names_a_workload_that_mainly_waits_for_its_own_limit() -> None:
     assert "worker waited up to 3 h" in render_summary(Findings(waiting=waiting))
 
 
+def test_the_account_shows_what_a_caller_inherited_and_no_empty_column() -> None:
+    victims = {
+        "db": LostTime(30.0, {"hog": 30.0}, 0.0, 0.0),
+        "web": LostTime(0.0, {}, 0.0, 0.0, {"dependency": 45.0}),
+    }
+    account = Account(LostTime(30.0, {"hog": 30.0}, 0.0, 0.0, {"dependency": 45.0}), victims)
+    text = " ".join(render_details(Findings(lost_time=account)).split())
+    assert "Victim Neighbours Total Waiting for callees db 30 s 30 s - web - - 45 s" in text
+
+
 def test_a_busy_cluster_has_one_row_for_each_aggressor() -> None:
     pairs = [("a", "hog"), ("b", "hog"), ("c", "hog"), ("d", "job")]
     harms = [NoisyNeighbour(victim=victim, aggressor=name, harm=Harm(kills=1)) for victim, name in pairs]
