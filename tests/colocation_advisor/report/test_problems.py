@@ -23,6 +23,7 @@ from featurestore.incidents.loss import tabulate_loss
 from featurestore.records.causes import IncidentCause
 from featurestore.records.finding_parts import (
     Action,
+    ActionKind,
     Change,
     Circumstances,
     ComparedOption,
@@ -128,7 +129,7 @@ def test_ten_critical_problems_are_shown_even_if_they_exceed_the_screen() -> Non
 
 @pytest.mark.parametrize("render", [render_summary, lambda each: render_markdown(each, 10)])
 def test_advice_names_its_fallback_by_title(render: Callable[[Findings], str]) -> None:
-    advice = replace(FIX, kind="restrain", title="Ask the owner.", changes=[])
+    advice = replace(FIX, kind=ActionKind.RESTRAIN, title="Ask the owner.", changes=[])
     others = [replace(advice, rank=rank, finding_ids=[]) for rank in (2, 3)]
     text = render(report(findings=[KILL], plan=[advice, *others, replace(FIX, rank=4)]))
     assert re.search(r"Advice:\W+Ask the owner\W+Fallback:\W+Request memory", text)

@@ -64,7 +64,7 @@ def test_the_trend_leaves_hours_without_data_empty(client) -> None:
 
 def test_an_operator_sees_the_name_behind_an_alias(client, snapshot) -> None:
     page = client.get("workload", params={"name": make_alias(snapshot, team_cluster.HOG)}).text
-    assert f"{team_cluster.HOG}</h1>" in page
+    assert "secret-a/secret-hog</h1>" in page
 
 
 def test_a_cpu_limit_is_drawn_with_its_throttling(tmp_path) -> None:

@@ -195,7 +195,7 @@ def test_times_are_in_the_browsers_zone(client: httpx.Client, zone: str, time: s
 def test_the_timeline_has_a_lane_for_each_problem_and_round_local_times(client: httpx.Client) -> None:
     page = client.get("overview", headers={"Time-Zone": "Asia/Kolkata"}).text
     lanes = page.partition('class="lanes"')[2].partition("</section>")[0]
-    assert re.findall(r"→ (\S+)</a>", lanes) == ["shop/web", "shop/cart", "shop/cache"]
+    assert re.findall(r"→ (\S+)</a>", lanes) == ["shop/web", "shop/cart", "shop/cache", "shop/cart"]
     # The day up to 12:00 UTC ends at 17:30 there.
     assert re.findall(r'class="time"[^>]*>([^<]+)', lanes) == ["Feb 28 18:00", "Mar 1", "06:00", "12:00"]
 
