@@ -3,6 +3,7 @@
 import dataclasses
 import io
 import math
+import re
 import shutil
 import sys
 from collections.abc import Iterator
@@ -42,6 +43,7 @@ _LABEL_WIDTH: Final = 9
 _PROBLEM_STYLES: Final = {"critical": "bold red", "warning": "bold yellow", "solved": "bold green"}
 #: Stands for a space until the text is wrapped, because Rich also breaks lines at a no-break space.
 _UNBREAKABLE_SPACE: Final = "\ue000"
+_SPACE_INSIDE_CLAUSE: Final = re.compile("(?<![.;]) ")
 
 #: Changes to the smallest `Extent`, the most useful first. The summary takes each one that still fits.
 _ADDITIONS: Final[tuple[dict[str, Any], ...]] = (
@@ -167,7 +169,7 @@ def _render_problem(card: ProblemCard) -> RenderableType:
     grid = rich.table.Table.grid(padding=(0, 2))
     grid.add_column(no_wrap=True)
     grid.add_column(overflow="fold")
-    status = Text(card.status.replace(" ", _UNBREAKABLE_SPACE))
+    status = Text(_SPACE_INSIDE_CLAUSE.sub(_UNBREAKABLE_SPACE, card.status))
     label = _text(card.label.upper().ljust(len("critical")), _PROBLEM_STYLES.get(card.label, "bold"))
     grid.add_row(label, Text(" ").join([_text(card.problem.title, "bold"), status]))
     if card.consequence:

@@ -69,7 +69,9 @@ def summarize_harm(loss: pa.Table) -> dict[Subject, Harm]:
 
     harms = rows.groupby(subject)[_LOSSES].sum(min_count=1)
     harms["last_seen"] = rows.groupby(subject)["last_seen"].max()
-    requests = affected["affected_requests"].where(harms["request_s"] > 0)
+    # Noise in the other hours can outweigh a short delay. The two latencies then do not describe that delay.
+    is_faster = affected["affected_latency_s"] <= affected["usual_latency_s"]
+    requests = affected["affected_requests"].where((harms["request_s"] > 0) & ~is_faster)
     harms["usual_latency_s"] = affected["usual_latency_s"] / requests
     harms["latency_s"] = affected["affected_latency_s"] / requests
     harms["request_share"] = (requests / totals["requests"]).clip(upper=1.0)

@@ -89,7 +89,8 @@ def list_periods(loss: pa.Table, causes: Collection[Cause]) -> dict[Subject, lis
     loss = select_causes(loss, causes).filter(pc.field("request_s") > 0)
     subjects, subject = index_subjects(loss)
     shares = MinuteIndex(loss).spread()
-    mean_slowdown = to_floats(loss["request_s"]) / to_floats(loss["usual_latency_s"])
+    usual_s = to_floats(loss["usual_latency_s"])
+    mean_slowdown = to_floats(loss["request_s"]) / np.where(usual_s > 0, usual_s, np.nan)
     slowdown = mean_slowdown[shares.row] * shares.share * np.bincount(shares.row)[shares.row]
     is_slow = ~(slowdown < IMPACT.own_cause)  # Crowding has no usual latency of its own.
     periods = {}

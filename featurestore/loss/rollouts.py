@@ -72,12 +72,15 @@ def find_slow_revisions(
             if not _has_step(own, rollout):
                 continue
             nearby = mark_windows(windows.filter(np.abs(start_s - rollout.start_s) < reach_s), claims)
-            latencies_s = _compare_revisions(_describe_conditions(nearby, workload), rollout)
+            conditions = _describe_conditions(nearby, workload)
+            latencies_s = _compare_revisions(conditions, rollout)
             if latencies_s is None:
                 continue
             old_s, new_s = latencies_s
+            # Waiting for a backend takes no CPU time.
+            may_be_backend = not _measure_added_cpu_time(conditions, rollout) >= (new_s - old_s) / 2
             others = _Others(nearby, rollouts_of, calls)
-            if others.have_slowed(workload, rollout, math.log(new_s / old_s)):
+            if may_be_backend and others.have_slowed(workload, rollout, math.log(new_s / old_s)):
                 continue
             end_s = _find_end(own[own["start_s"] < limit_s], rollout, rollouts, math.sqrt(old_s * new_s))
             start, end = (datetime.fromtimestamp(at, UTC) for at in (rollout.start_s, end_s))
@@ -197,6 +200,15 @@ def _stays_slower(new: pd.DataFrame) -> bool:
     fall_per_s = (first - last) / (2 / 3 * np.ptp(by_time.index))
     is_fading = fall_per_s * SlowRevision.COMPARED.total_seconds() > last
     return bool(np.median(by_time) >= _MIN_RISE and min(first, middle, last) >= _CLEAR_RISE and not is_fading)
+
+
+def _measure_added_cpu_time(rows: pd.DataFrame, rollout: Rollout) -> float:
+    """Return the CPU seconds that a request of the new revision needs at least beyond one of the old, or NaN."""
+    old, new = _split_revisions(rows, rollout)
+    old_rate, new_rate = (math.exp(part["log_pod_rate"].median()) for part in (old, new))
+    # The usage may grow with the traffic, but need not fall with it.
+    expected_cores = old["cpu_cores"].quantile(0.9) * max(new_rate / old_rate, 1.0)
+    return float(new["cpu_cores"].median() - expected_cores) / new_rate
 
 
 def _list_callers(workloads: Collection[str], calls: Collection[tuple[str, str]]) -> set[str]:

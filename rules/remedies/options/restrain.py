@@ -217,10 +217,8 @@ def _restrain_cpu(state: PlanState, waiting: Sequence[NoisyNeighbour]) -> Option
         relief = 1 - cores / load.cores
         mechanism = "A limit helps only for the share of the time in which it throttles."
     shares = {each.subject: relief * each.contention.wait_share for each in waiting if each.contention}
-    reason = (
-        f"It used {format_two_digits(load.cores)} cores on {load.node}, where the other pods leave room for"
-        f" {format_two_digits(load.room)}."
-    )
+    room = f"room for {format_two_digits(load.room)}" if load.room else "no room, so the node stays busy"
+    reason = f"It used {format_two_digits(load.cores)} cores on {load.node}, where the other pods leave {room}."
     option = _advise(state, f"Ask the owner of {culprit} to {task}.", shares, reason)
     # Nothing shows how much of a slowdown on other nodes follows from the waiting on this one.
     is_predicted = not any(each.remote_slowdown for each in waiting)
@@ -317,10 +315,11 @@ def _choose_cpu_limit(state: PlanState, culprit: str, load: _CpuLoad) -> float:
         raise Blocked(f"it could not be checked whether {culprit} is autoscaled")
     _check_limit_stays(state, culprit, "cpu")
     fitting = [value for value in ROUND_VALUES if value * load.pods <= load.room]
-    if not fitting:
-        raise Blocked(f"the other pods alone fill {load.node}")
     request, present_limit = read_total(spec)
-    limit = max(fitting[-1], request)
+    # Even where the other pods leave no room, a limit at the request removes the culprit's part of the shortage.
+    limit = max([*fitting, request])
+    if not limit:
+        raise Blocked(f"the other pods alone fill {load.node}, and {culprit} has no CPU request")
     if 0 < present_limit <= limit:
         raise Blocked(f"{culprit} already has a CPU limit of {format_cores(present_limit)}")
     return limit

@@ -64,3 +64,15 @@ def test_a_service_that_is_slow_for_a_known_reason_acquits_no_rollout() -> None:
 @pytest.mark.parametrize("kind", HARMLESS)
 def test_a_harmless_rollout_is_not_blamed(kind: str) -> None:
     assert find_slow_revisions(convert_windows(simulate_rollout(kind, 1))[0]) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("added_cores", "n_blamed"), [(0.05, 0), (0.2, 1)])
+def test_other_slow_services_acquit_no_rollout_that_spends_its_delay_on_the_cpu(
+    added_cores: float, n_blamed: int
+) -> None:
+    """At ten requests a second, 0.2 cores are the 20 ms that each request takes longer."""
+    rows = build_windows()
+    other = rows[rows["node"] == "c"].assign(workload="docs/statefulset/render", pod="render-0")
+    rows.loc[rows["pod"].str.contains("5c6b7f9d88"), "cpu_cores"] += added_cores
+    assert len(find_slow_revisions(convert_windows(pd.concat([rows, other], ignore_index=True))[0])) == n_blamed
