@@ -8,6 +8,7 @@ import typer
 
 from colocation_advisor.cli.common import EXIT_OK, EXIT_PARTIAL, report, validate_time_option, warn
 from colocation_advisor.cli.output import Format, render_document, render_rows
+from pipeline.errors import BadInput
 
 if TYPE_CHECKING:
     from colocation_advisor.scanner.result import ScanResult
@@ -48,7 +49,12 @@ Html = Annotated[
 ]
 Patches = Annotated[
     Path | None,
-    typer.Option("--patches", metavar="DIR", help="write the plan as Kustomize patches", rich_help_panel=_HEADING),
+    typer.Option(
+        "--patches",
+        metavar="DIR",
+        help="write the plan as Kustomize patches, and those that owners must review to DIR-for-owners",
+        rich_help_panel=_HEADING,
+    ),
 ]
 Rows = Annotated[
     int | None,
@@ -83,7 +89,7 @@ def write_result(
     # The files come first, because a reader such as `head` may close standard output.
     if html is not None:
         output_files.write_report(result, html)
-    written = None if patches is None else output_files.write_patches(result.findings.plan, patches)
+    messages, failure = ([], "") if patches is None else _write_patches(result.findings, patches)
     typer.echo(_render(result.findings, output, limit, verbose), nl=False)
     for problem in list_annotation_errors(result.findings).values():
         warn(problem)
@@ -91,13 +97,30 @@ def write_result(
         _warn_of_missing_data(result.findings)
     if html is not None:
         report(f"Wrote the report to {html}.")
-    if written is None:
-        return EXIT_OK
-    noun = "patch" if len(written.files) == 1 else "patches"
-    report(f"Wrote {len(written.files):,} {noun} to {patches}.")
-    for problem in written.problems:
-        warn(problem)
-    return EXIT_PARTIAL if written.problems else EXIT_OK
+    for message in messages:
+        report(message)
+    if failure:
+        warn(failure)
+    return EXIT_PARTIAL if failure else EXIT_OK
+
+
+def _write_patches(findings: "Findings", directory: Path) -> tuple[list[str], str]:
+    """Return what to report, and why the proposals could not be written, or "". Their place was not checked."""
+    from colocation_advisor.scanner.output_files import locate_proposals, write_patches, write_proposals
+
+    def count(files: list[Path]) -> str:
+        return "1 patch" if len(files) == 1 else f"{len(files):,} patches"
+
+    written = write_patches(findings, directory)
+    messages = [*written.notes, f"Wrote {count(written.files)} to {directory}."]
+    for_owners = locate_proposals(directory)
+    try:
+        proposals = write_proposals(findings, for_owners)
+    except BadInput as error:
+        return messages, f"the patches for the culprits' owners are missing: {error}"
+    if proposals:
+        messages.append(f"Wrote {count(proposals)} to {for_owners}, for the culprits' owners to review.")
+    return messages, ""
 
 
 def _render(findings: "Findings", output: FindingsFormat, limit: int | None, verbose: bool) -> str:

@@ -122,7 +122,7 @@ def scan(
     cluster, and ignores the settings file.
 
     Findings change the exit code only with --fail-on-new. It is 3 if Prometheus is unavailable, if --patches could
-    not write a patch for a change in the plan, or if no workload could be checked.
+    not write to DIR-for-owners, or if no workload could be checked.
     """
     start, end = parse_bounds(since, until, "--")
 

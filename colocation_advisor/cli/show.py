@@ -111,7 +111,7 @@ def findings(
     The result and its formats are those of colocate scan, but come from the last run of colocate learn. Run that
     again after a change to the cluster. Without --workload, a range is rounded to whole hours.
 
-    Exits with code 2 if nothing has been learned yet, and with code 3 if --patches could not write a patch.
+    Exits with code 2 if nothing has been learned yet, and with code 3 if --patches could not write to DIR-for-owners.
     """
     start, end = parse_bounds(since, until, "--")
 

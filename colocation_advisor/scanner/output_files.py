@@ -3,13 +3,15 @@
 import hashlib
 import os
 import re
+import textwrap
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from colocation_advisor.report.html import render_report
+from colocation_advisor.report.patch_description import describe_changes
 from colocation_advisor.scanner.result import ScanResult
-from featurestore.records.finding_parts import Action
+from featurestore.records.finding_parts import Action, ActionKind, Change
 from featurestore.records.findings import (
     Findings,
 )
@@ -56,13 +58,15 @@ CSV_COLUMNS: Final = (
     *EVENTS,
 )
 _MAX_STEM_LENGTH: Final = 160
+_COMMENT_WIDTH: Final = 116
+_NOT_HELM_VALUES: Final = "This is a Kustomize patch. As a values file for Helm, it changes nothing."
 
 
 class WrittenPatches(NamedTuple):
-    """The patch files, and one message for each change or noisy neighbour that has no patch."""
+    """The patch files, and one sentence for each action or change that has no patch."""
 
     files: list[Path]
-    problems: list[str]
+    notes: list[str]
 
 
 def check_destinations(report: Path | None, patches: Path | None) -> None:
@@ -94,50 +98,78 @@ def list_csv_rows(findings: Findings) -> Iterator[dict[str, object]]:
         yield row | {"action": titles.get(finding.id)}
 
 
-def write_patches(plan: Sequence[Action], directory: Path) -> WrittenPatches:
-    """Write each patch of a plan atomically, under the rank of its action. Other files are left as they are.
+def write_patches(findings: Findings, directory: Path) -> WrittenPatches:
+    """Write each patch of the plan atomically, under the rank of its action. Other files are left as they are.
 
     Raises:
         BadInput: If the directory or a file cannot be written.
     """
-    try:
-        directory.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise BadInput(f"{directory}: cannot be created: {error.strerror}") from None
+    _create_directory(directory)
     written = WrittenPatches([], [])
-    for action in plan:
-        if action.findings and not action.changes:
-            written.problems.append(f"action {action.rank} has no patch: {action.title}")
-        written.files.extend(_write_values(action, directory))
-        for change in action.changes:
-            if change.patch is not None:
-                header = _format_comments(action.title, action.reason)
-                if change.helm:
-                    header += "# This is a Kustomize patch. As a values file for Helm, it changes nothing.\n"
-                written.files.append(directory / f"{action.rank}-{patch_file_name(change.target)}")
-                _write(written.files[-1], header + dump_yaml(to_jsonable(change.patch)))
-            elif action.kind != "drain_node":
-                written.problems.append(f"action {action.rank} has no patch for {change.target}: {change.summary}")
+    for action in findings.plan:
+        written.files.extend(_write_changes(findings, action, action.changes, directory))
+        if not action.changes and not action.proposals:
+            written.notes.append(f"Step {action.rank} is advice, and has no patch.")
+        for change in (*action.changes, *action.proposals):
+            if change.patch is None and action.kind is not ActionKind.DRAIN_NODE:
+                written.notes.append(f"Step {action.rank} has no patch for {change.target}: {change.summary}")
     return written
 
 
-def _write_values(action: Action, directory: Path) -> Iterator[Path]:
-    """Write one file with the proven values of each release."""
-    by_release: dict[str, object] = {}
-    for change in action.changes:
+def locate_proposals(directory: Path) -> Path:
+    """Return the directory for proposals. It is outside the plan's, so that applying all of that leaves them out."""
+    if directory.name in ("", ".."):
+        directory = directory.resolve()
+    return directory.parent / f"{directory.name}-for-owners"
+
+
+def write_proposals(findings: Findings, directory: Path) -> list[Path]:
+    """Like `write_patches`, for the patches that the culprits' owners review. Without any, nothing is created."""
+    files: list[Path] = []
+    for action in findings.plan:
+        if any(change.patch for change in action.proposals):
+            _create_directory(directory)
+            files += _write_changes(findings, action, action.proposals, directory)
+    return files
+
+
+def _write_changes(findings: Findings, action: Action, changes: Sequence[Change], directory: Path) -> Iterator[Path]:
+    """Write one file with the proven values of each release, and one with each patch."""
+
+    def write(name: str, described: Sequence[Change], usage: Sequence[str], content: object) -> Path:
+        path = directory / f"{action.rank}-{name}"
+        header = _format_comments([*describe_changes(findings, action, described), *usage])
+        _write(path, header + dump_yaml(to_jsonable(content)))
+        return path
+
+    values: dict[str, object] = {}
+    managers: dict[str, str] = {}
+    for change in changes:
         if (helm := change.helm) and helm.is_proven:
-            by_release[helm.release] = merge_values(by_release.get(helm.release), helm.values)
-    for release, values in by_release.items():
-        path = directory / f"{action.rank}-values-{patch_file_name(release)}"
-        header = _format_comments(action.title, f"Pass this file after the other values of {release}.")
-        _write(path, header + dump_yaml(to_jsonable(values)))
-        yield path
+            values[helm.release] = merge_values(values.get(helm.release), helm.values)
+            managers[helm.release] = change.manager
+    for release, manager in managers.items():
+        # The values include the change of an autoscaler, which has none of its own.
+        members = [each for each in changes if each.manager == manager]
+        members = [each for each in members if each.helm is None or each.helm.release == release]
+        usage = ["", f"Pass this file after the other values of {release}."]
+        yield write(f"values-{patch_file_name(release)}", members, usage, values[release])
+    for change in changes:
+        if change.patch is not None:
+            usage = ["", _NOT_HELM_VALUES] if change.helm else []
+            yield write(patch_file_name(change.target), [change], usage, change.patch)
 
 
-def _format_comments(*lines: str) -> str:
+def _format_comments(lines: Sequence[str]) -> str:
     """Return YAML comments without opening braces, because Helm evaluates template expressions in comments too."""
-    comments = "".join(f"# {escape_unprintable(line)}\n" for line in lines)
-    return comments.replace("{", r"\x7b")
+    comments = []
+    for line in lines:
+        text = escape_unprintable(line).replace("{", r"\x7b")
+        parts = textwrap.wrap(
+            text, _COMMENT_WIDTH, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False
+        )
+        comments += [f"# {part}\n" for part in parts] or ["#\n"]
+    return "".join(comments)
 
 
 def patch_file_name(workload: str) -> str:
@@ -146,6 +178,13 @@ def patch_file_name(workload: str) -> str:
         return f"{workload.replace('/', '_')}.yaml"
     stem = re.sub(r"[^a-z0-9]+", "_", workload.lower()).strip("_")[:_MAX_STEM_LENGTH]
     return f"{stem}+{hashlib.sha256(workload.encode()).hexdigest()[:12]}.yaml"
+
+
+def _create_directory(directory: Path) -> None:
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise BadInput(f"{directory}: cannot be created: {error.strerror}") from None
 
 
 def _check_directory(option: str, directory: Path) -> None:

@@ -84,22 +84,22 @@ def find_handover(timeline: NodeTimeline, usage: Floats, run: slice) -> int:
     return int(run.start) + list_true(of_workloads[leader] >= REMAINING_USAGE * initial[leader])[-1] + 1
 
 
-def rereads_at_own_limit(episode: Episode, workload: str) -> bool:
-    """Return whether a workload loads the disk because its memory limit leaves it no room for its page cache."""
+def find_rereading_limit(episode: Episode, workload: str) -> float | None:
+    """Return a workload's memory limit, if it loads the disk because that leaves no room for its page cache."""
     if episode.resource.name is not SharedResource.DISK or not _mostly_reads(episode, workload):
-        return False
+        return None
     timeline = episode.timeline
     limits = np.array([pod.memory_limit if pod.workload == workload else np.inf for pod in timeline.pods])
     is_at_limit = mean(memory.measure_held(timeline)[:, episode.acute]) >= memory.NEARLY_FULL * limits
     is_faulting = mean(timeline[PodSeries.MAJOR_FAULTS][:, episode.acute]) >= memory.MIN_THRASHING_FAULTS
-    return bool((is_at_limit & is_faulting).any())
+    return max(limits[is_at_limit & is_faulting].tolist(), default=None)
 
 
 def _may_reread_lost_cache(episode: Episode, workload: str) -> bool:
     timeline = episode.timeline
     fullness = memory.measure_fullness(timeline, memory.measure_held(timeline))
     lacks_room = quantile(fullness[episode.acute], 0.5) >= memory.FULL
-    return bool(lacks_room) and _mostly_reads(episode, workload) and not rereads_at_own_limit(episode, workload)
+    return bool(lacks_room) and _mostly_reads(episode, workload) and not find_rereading_limit(episode, workload)
 
 
 def _mostly_reads(episode: Episode, workload: str) -> bool:

@@ -45,7 +45,7 @@ class ActionKind(StrEnum):
     ADD_NODES = "add_nodes"
     BATCH_POOL = "batch_pool"
     DRAIN_NODE = "drain_node"
-    #: Advice to the culprit's owner, which never has a command.
+    #: Advice to the culprit's owner, which may have `Action.proposals`, but never has a command.
     RESTRAIN = "restrain"
     BALANCE_TRAFFIC = "balance_traffic"
     REDUCE_USAGE = "reduce_usage"
@@ -553,6 +553,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
         finding_ids: The ids of all findings that it resolves, including other causes.
         alternatives: The actions of other plans that resolve some of the same findings with other changes.
         is_inseparable: Whether moving the victims and moving the aggressor were both tried and rejected.
+        is_dead_end: Whether it only says that no safe change was found.
         gain_s_per_day: The request time that it is expected to recover, or None if that is unknown.
         wait_gain_s_per_day: The same for waiting. The two overlap, and must not be added.
         gain_share: That time as a share of the whole harm of its problem, or None if no share is predicted.
@@ -581,6 +582,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     finding_ids: list[str] = []
     alternatives: list[Alternative] = []
     is_inseparable: bool = False
+    is_dead_end: bool = False
     gain_s_per_day: float | None = None
     wait_gain_s_per_day: float | None = None
     gain_share: float | None = None

@@ -88,6 +88,7 @@ class IncidentConsumer(msgspec.Struct, frozen=True):
         container: The one whose memory grew, if its pod has several.
         process_memory: The memory of its processes, if most of its usage was files or shared memory.
         bytes_per_s: For a busy disk, the plain bytes that it read and wrote during the saturation.
+        rereading_limit: For a culprit of a busy disk, the memory limit of a pod that kept rereading its files.
     """
 
     workload: str
@@ -102,6 +103,7 @@ class IncidentConsumer(msgspec.Struct, frozen=True):
     container: str = ""
     process_memory: float | None = None
     bytes_per_s: float | None = None
+    rereading_limit: float | None = None
 
     @property
     def excess(self) -> float:

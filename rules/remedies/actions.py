@@ -84,7 +84,8 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
         reason = option.reason or _explain(state, neighbours)
     if neighbours and option.kind not in (ActionKind.BATCH_POOL, ActionKind.ADD_NODES, ActionKind.RESTRAIN):
         notes += _list_warnings(state, option, neighbours)
-    for finding in incidents if option.kind is not ActionKind.RESTRAIN else ():
+    ends_usage = option.kind in (ActionKind.RESTRAIN, ActionKind.RAISE_LIMIT)
+    for finding in () if ends_usage else incidents:
         if finding.resource in SHORTAGE_WORDING and (advice := SHORTAGE_WORDING[finding.resource].advice):
             notes.append(advice.format(state.describe(finding.aggressor)))
     notes += [note for each in incidents for note in list_memory_notes(state, each)]
@@ -103,6 +104,7 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
         findings=[each.rank for each in neighbours if each.rank],
         finding_ids=[each.subject.id for each in resolved],
         is_inseparable=option.is_inseparable,
+        is_dead_end=option.is_dead_end,
         gain_s_per_day=chosen.gain_s_per_day,
         wait_gain_s_per_day=wait_gain_s or None,
         gain_share=chosen.gain_share,
@@ -110,6 +112,7 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
         reserved_cores=round(draft.reserved_cores, 3),
         restarts=list(dict.fromkeys(draft.restarts)),
         changes=changes,
+        proposals=list(option.proposals),
         try_first=option.try_first,
         options=[replace(each, title=shorten(each.title), losers=shorten(each.losers)) for each in option.compared],
         risks=list(map(shorten, risks)),

@@ -6,29 +6,44 @@ from typing import Final
 from featurestore.records.finding_parts import Edit
 from pipeline.formats import format_cores
 from rules.framework.advice import Json
+from rules.remedies.model.patches import read_mapping
 from rules.remedies.model.pod_cpu import list_containers, read_amounts
 from rules.remedies.model.reservations import format_quantity
+from rules.remedies.state import join_names
 from rules.remedies.transition import Transition
 
-NOT_SET: Final = "none"
+_NOT_SET: Final = "none"
 
 
 def list_edits(transition: Transition, summary: str) -> list[Edit]:
-    """Return what a transition sets. Scheduling rules are too long to show, so the `summary` stands for them."""
-    workload = transition.workload
+    """Return what a transition sets. A node affinity is too long to show, so the `summary` stands for it."""
     old_spec = transition.old_spec
     new_spec = transition.new_spec
     if transition.placement:
-        field = " and ".join(transition.placement)
-        if any(map(old_spec.get, transition.placement)):
-            return [Edit(workload, field, "present rules", f"also {summary}")]
-        return [Edit(workload, field, NOT_SET, summary)]
+        return [_describe_placement(transition, summary)]
     edits = list(_compare_resources(transition, old_spec, new_spec, " of the whole pod"))
-    containers = list_containers(old_spec)
-    for old, new in zip(containers, list_containers(new_spec), strict=True):
-        scope = f" of {old['name']}" if len(containers) > 1 else ""
-        edits += _compare_resources(transition, old, new, scope)
+    for old, new in zip(list_containers(old_spec), list_containers(new_spec), strict=True):
+        edits += _compare_resources(transition, old, new, name_container(old_spec, old["name"]))
     return edits
+
+
+def name_container(spec: Json, container: str) -> str:
+    """Return the words after a field's name that tell the containers of a pod apart, or "" if it has only one."""
+    return f" of {container}" if len(list_containers(spec)) > 1 else ""
+
+
+def _describe_placement(transition: Transition, summary: str) -> Edit:
+    if "podAntiAffinity" in read_mapping(transition.placement, "affinity"):
+        key = "podAntiAffinity"
+        field = "pod anti-affinity"
+        new = f"avoid {join_names(sorted(transition.avoid))}"
+    else:
+        key = "nodeAffinity"
+        field = "node affinity"
+        new = summary
+    if read_mapping(transition.old_spec, "affinity", key):
+        return Edit(transition.workload, field, "other terms", f"also {new}")
+    return Edit(transition.workload, field, _NOT_SET, new)
 
 
 def _compare_resources(transition: Transition, old: Json, new: Json, scope: str) -> Iterator[Edit]:
@@ -39,11 +54,12 @@ def _compare_resources(transition: Transition, old: Json, new: Json, scope: str)
     after = read_amounts(new, resource)
     for field, old_amount, new_amount in zip(before._fields, before, after, strict=True):
         if old_amount != new_amount:
-            values = (_format_amount(resource, old_amount), _format_amount(resource, new_amount))
+            values = (format_amount(resource, old_amount), format_amount(resource, new_amount))
             yield Edit(transition.workload, f"{label} {field}{scope}", *values)
 
 
-def _format_amount(resource: str, amount: float) -> str:
+def format_amount(resource: str, amount: float) -> str:
+    """Format a request or a limit, which is 0 if it is not set."""
     if not amount:
-        return NOT_SET
+        return _NOT_SET
     return format_cores(amount) if resource == "cpu" else format_quantity(amount)

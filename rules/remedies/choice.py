@@ -66,6 +66,7 @@ PROTECTION: Final = Remedy(reserve.protect_victims, "Victim's memory request not
 _RESTRAINT: Final = Remedy(restrain.propose, "Culprit not restrained")
 REMEDIES: Final[Mapping[Cause, Sequence[Remedy]]] = {
     Cause.NEIGHBOUR: (
+        Remedy(raise_memory_limit.propose_for_rereading, "Memory limit not raised", 1.0, "aggressor"),
         Remedy(reserve.propose, "Memory not requested", 1.0, "aggressor"),
         Remedy(move_victims.propose, "Victim not moved", 0.9),
         Remedy(move_aggressor.propose, "Aggressor not moved", 0.9, "aggressor"),
@@ -113,6 +114,8 @@ def choose_options(state: PlanState, group: Sequence[Finding]) -> list[Option]:
     rejected = [reason for remedy in reasons for reason in reasons[remedy]] + declined
     ranked = _rank(candidates, group, has_restraint=has_restraint)
     changes = [candidate.option for candidate in ranked[:2]]
+    if changes and changes[0].kind is ActionKind.RAISE_LIMIT:  # The restraint would ask for the same.
+        restraint = None
 
     if restraint and (not ranked or _prefers_restraint(state, group, restraint, ranked[0])):
         options = [replace(restraint, compared=compare_options(state, group, [restraint, *changes[:1]]))]

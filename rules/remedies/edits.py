@@ -1,6 +1,7 @@
 """Add changes to a `Draft`. Remedies change workloads only through this module, which applies the safety rules.
 
-Every public function that adds a change raises `Blocked` if the change breaks a rule.
+Every public function that adds a change raises `Blocked` if the change breaks a rule. The functions that return a
+`Proposal` describe a change that costs the workload's owner something, and leave the state as it is.
 """
 
 import math
@@ -8,7 +9,7 @@ import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import structs
 
@@ -20,7 +21,7 @@ from pipeline.workload_names import WorkloadName
 from rules.affinity.pod_terms import MAX_TOTAL_WEIGHT, explain_missing_selector, split_weight, workload_term
 from rules.framework.advice import Json
 from rules.gitops import wrap_template
-from rules.remedies.changed_fields import NOT_SET, list_edits
+from rules.remedies.changed_fields import format_amount, list_edits, name_container
 from rules.remedies.delivery.commands import (
     describe_patch,
     describe_setting,
@@ -48,8 +49,9 @@ from rules.remedies.model.pod_cpu import (
 )
 from rules.remedies.model.reservations import MEMORY, ContainerRequest, format_quantity
 from rules.remedies.model.rollout import restart
+from rules.remedies.model.schedules import read_job_spec
 from rules.remedies.model.scores import PREFERRED
-from rules.remedies.safety import check_safety
+from rules.remedies.safety import check_proposal, check_safety
 from rules.remedies.state import Blocked, Draft, PlanState, count_nodes, describe_step, join_names
 from rules.remedies.transition import Transition
 from rules.view.workloads import LabelSelector
@@ -76,6 +78,14 @@ _INJECTOR_ANNOTATIONS: Final = {
     },
     "daprd": {("requests", "cpu"): "dapr.io/sidecar-cpu-request", ("limits", "cpu"): "dapr.io/sidecar-cpu-limit"},
 }
+
+
+class Proposal(NamedTuple):
+    """A change without a command for a workload's owner to review, and what to know before applying it."""
+
+    change: Change
+    notes: Sequence[str] = ()
+    risks: Sequence[str] = ()
 
 
 def set_request(draft: Draft, workload: str, cores: float) -> Draft:
@@ -141,19 +151,78 @@ def reserve_bytes(draft: Draft, workload: str, resource: str, amount: float) -> 
 
 def raise_memory_limit(draft: Draft, workload: str, container: str, memory: Amounts) -> Draft:
     """Give one container a higher memory limit, and a request that is at least as high as before."""
-    state = draft.state
+    return _add(draft, *_change_memory(draft.state, workload, container, memory))
+
+
+def _change_memory(state: PlanState, workload: str, container: str, memory: Amounts) -> tuple[Transition, str]:
+    """Return the transition to a container's new request and limit, and its summary."""
     spec = state.next_pod(workload)["spec"]
     if spec.get("resources"):
-        raise Blocked(f"the pod-level resources of {workload} may leave no room for a higher limit")
+        raise Blocked(f"the pod-level resources of {workload} may leave no room for the new limit")
     if memory.limit >= (largest := _find_largest_node(state, MEMORY)):
         raise Blocked(f"the largest known node has only {format_quantity(largest)} for all its pods")
     [old] = [read_amounts(each, MEMORY) for each in list_containers(spec) if each["name"] == container]
     is_regular = any(each["name"] == container for each in spec["containers"])
     group = "containers" if is_regular else "initContainers"
-    summary = f"memory limit {format_quantity(old.limit)} → {format_quantity(memory.limit)}"
-    summary += f" and request {format_quantity(old.request)} → {format_quantity(memory.request)}"
+    summary = f"memory limit {format_amount(MEMORY, old.limit)} → {format_quantity(memory.limit)}"
+    if memory.request != old.request:
+        summary += f" and request {format_quantity(old.request)} → {format_quantity(memory.request)}"
     request = ContainerRequest(container, MEMORY, memory.request, memory.limit, group)
-    return _add(draft, Transition(state, workload, request=request), f"{summary} for the container {container}")
+    return Transition(state, workload, request=request), f"{summary} for the container {container}"
+
+
+def propose_memory(state: PlanState, workload: str, container: str, memory: Amounts) -> Proposal:
+    """Propose a container's memory request and limit."""
+    return _propose_resources(*_change_memory(state, workload, container, memory))
+
+
+def propose_cpu(state: PlanState, workload: str, container: str, cpu: Amounts) -> Proposal:
+    """Propose a container's CPU request and limit."""
+    if state.next_pod(workload)["spec"].get("resources"):
+        raise Blocked(f"{workload} has pod-level resources, which the new limit could contradict")
+    transition = Transition(state, workload, cpu={container: cpu})
+    return _propose_resources(transition, _describe_cpu(transition))
+
+
+def _propose_resources(transition: Transition, summary: str) -> Proposal:
+    risks = check_proposal(transition)
+    step = _patch_template(Draft(transition.state), transition, summary, ())
+    [change] = step.changes
+    return Proposal(without_command(change), step.notes, risks)
+
+
+def propose_threads(
+    state: PlanState, workload: str, container: str, old: Mapping[str, int], threads: int
+) -> Proposal:
+    """Propose a new number for the variables in `old`. There are no Helm values, which would repeat all others."""
+    transition = Transition(state, workload)
+    risks = check_proposal(transition)
+    for each in list_containers(read_mapping(state.cluster.template(workload), "spec")):
+        if each["name"] == container and sum(variable["name"] in old for variable in each["env"]) > len(old):
+            raise Blocked(f"{workload} sets the variable twice, and a patch would change only one entry")
+    variables = [{"name": name, "value": str(threads)} for name in old]
+    template_patch = {"spec": {"containers": [{"name": container, "env": variables}]}}
+    scope = name_container(transition.old_spec, container)
+    edits = [Edit(workload, name + scope, str(value), str(threads)) for name, value in old.items()]
+    holder = state.cluster.find_template_holder(workload)
+    change = _describe_proposal(state, holder, _wrap(holder, template_patch), edits)
+    return Proposal(change, list(_list_warnings(transition, change)), risks)
+
+
+def propose_parallelism(state: PlanState, workload: str, pods: int) -> Proposal:
+    """Propose the parallelism of a Job or a CronJob. Its pods stay as they are, so no safety rule applies."""
+    patch: Json = {"spec": {"parallelism": pods}}
+    if kind_of(workload) == "CronJob":
+        patch = {"spec": {"jobTemplate": patch}}
+    old = read_job_spec(state.cluster, workload)["parallelism"]
+    return Proposal(_describe_proposal(state, workload, patch, [Edit(workload, "parallelism", str(old), str(pods))]))
+
+
+def _describe_proposal(state: PlanState, target: str, patch: Json, edits: list[Edit]) -> Change:
+    summary = ", ".join(f"{edit.field} {edit.old} → {edit.new}" for edit in edits)
+    change = describe_patch(state.cluster, target, state.cluster.controller(target), patch, summary)
+    _reject_expressions(target, change.patch)
+    return structs.replace(without_command(change), edits=edits)
 
 
 def _find_largest_node(state: PlanState, resource: str) -> float:
@@ -339,7 +408,7 @@ def _raise_vertical_minimum(step: Draft, transition: Transition, autoscaler: Jso
     patch = autoscalers.raise_minimum(autoscaler, container, cpu.request)
     summary = f"minAllowed CPU {format_cores(cpu.request)} for the container {container}"
     old = read_amount(autoscalers.read_container_policy(autoscaler, container).get("minAllowed"))
-    field = (f"minAllowed CPU of {container}", format_cores(old) if old else NOT_SET, format_cores(cpu.request))
+    field = (f"minAllowed CPU of {container}", format_amount("cpu", old), format_cores(cpu.request))
     step = _patch_autoscaler(step, autoscalers.VERTICAL, autoscaler, patch, summary, [field])
     note = f"A VerticalPodAutoscaler sets the request of {transition.workload}. Pods get it as they are replaced."
     return replace(step, notes=(note,))
@@ -372,7 +441,7 @@ def _patch_template(step: Draft, transition: Transition, summary: str, cpu_targe
         summary += f"; {name} is injected, and follows the annotation {annotation}"
 
     controller: Json = {}
-    patch = {"spec": wrap_template({"kind": kind_of(workload), "metadata": {}}, template_patch)["spec"]}
+    patch = _wrap(workload, template_patch)
     if template:
         controller = cluster.controller(workload)
         cluster = cluster.with_controller(workload, apply_patch(controller, patch))
@@ -388,6 +457,11 @@ def _patch_template(step: Draft, transition: Transition, summary: str, cpu_targe
         _reject_expressions(workload, settings)  # Values also repeat the unchanged parts of a field.
         return _add_helm_values(step, release, settings)
     return step
+
+
+def _wrap(workload: str, template_patch: Json) -> Json:
+    """Turn a patch for a pod template into one for its workload."""
+    return {"spec": wrap_template({"kind": kind_of(workload), "metadata": {}}, template_patch)["spec"]}
 
 
 def _list_new_totals(transition: Transition) -> dict[str, float]:
@@ -458,9 +532,11 @@ def _list_warnings(transition: Transition, change: Change) -> Iterator[str]:
         yield "Make the same change in your manifests, or the next kubectl apply --server-side reports a conflict."
     if volumes := transition.lost_volumes:
         yield f"The pods of {workload} lose the data in their emptyDir volumes: {join_names(volumes)}."
+    if not transition.placement:
+        return
     before, _ = transition.cluster.count_spread(workload)
     after, _ = transition.results[0].count_spread(workload)
-    if transition.placement and after < before:
+    if after < before:
         yield f"The replicas of {workload} will run on {count_nodes(after)} instead of {before}."
     if returning := _list_returning(transition):
         yield f"The next rollout of {join_names(returning)} may bring them together again, for lack of spare room."
@@ -490,7 +566,7 @@ def _describe_cpu(transition: Transition) -> str:
         if new.request != old.request:
             steps.append(f"request {describe_step(old.request, new.request)}")
         if new.limit != old.limit:
-            steps.append(f"limit {describe_step(old.limit, new.limit)}")
+            steps.append(f"limit {format_amount('cpu', old.limit)} → {format_cores(new.limit)}")
         subject = f"the container {name}"
         if name == WHOLE_POD or not transition.cluster.has_manifest(transition.workload):
             subject = "the whole pod"

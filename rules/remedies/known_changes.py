@@ -35,7 +35,7 @@ from rules.remedies.model.pod_cpu import WHOLE_POD, read_settings, read_total
 from rules.remedies.model.reservations import MEMORY, STORAGE, format_quantity, list_overfull_nodes
 from rules.remedies.model.rollout import restart
 from rules.remedies.options.raise_limit import MIN_RISE, find_throttling_limits, read_throttling
-from rules.remedies.options.raise_memory_limit import has_been_raised
+from rules.remedies.options.raise_memory_limit import has_been_raised, has_room_for_cache
 from rules.remedies.options.restrain import find_lower_parallelism
 from rules.remedies.state import PlanState
 from rules.remedies.transition import Transition
@@ -121,6 +121,8 @@ def _find_remedy(state: PlanState, finding: Finding, measured: KnownChange | Non
     if _has_better_weights(state, finding):
         requests = [format_cores(state.request_of(name)) for name in (finding.victim, finding.aggressor)]
         return new_settings("The victim now requests {} CPU, and the aggressor {}.".format(*requests))
+    if finding.worst and has_room_for_cache(state, finding.worst):
+        return new_settings("The culprit's memory limit has been raised or removed.")
     if setting := find_lower_parallelism(state, finding):
         return new_settings(f"The aggressor now has {setting}.")
     settings = measured.settings if measured else {}

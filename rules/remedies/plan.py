@@ -6,7 +6,7 @@ any load hurts, a forecast first answers all findings that follow the load at on
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -131,10 +131,10 @@ def _relate_to_teams(state: PlanState, action: Action, team_plans: Mapping[str, 
             if any(each.id == action.id for each in other.alternatives):
                 alternatives.append(Alternative(other.id, team, is_recommended=not action.changes))
                 victims += [state.short_names.get(name, name) for name in other.victims]
-    if alternatives and not action.changes and advice.DEAD_END in action.title:
+    if alternatives and action.is_dead_end:
         teams = join_names(each.namespace for each in alternatives)
         title = f"Follow the plan of the namespace {teams}, which has a change for {join_names(victims)}."
-        action = structs.replace(action, title=title, notes=[_UNCHECKED_TOGETHER, *action.notes])
+        action = structs.replace(action, title=title, is_dead_end=False, notes=[_UNCHECKED_TOGETHER, *action.notes])
     return structs.replace(action, alternatives=alternatives)
 
 
@@ -234,7 +234,7 @@ class _Plan:
         self.state = initial
         self._initial = initial
         self._actions: list[Action] = []
-        self._postponed: list[Action] = []
+        self._postponed: dict[Hashable, Action] = {}
         self._steps: list[Step] = []
 
     def add(self, cause: str, option: Option, findings: Sequence[Finding] = ()) -> None:
@@ -249,14 +249,14 @@ class _Plan:
             )
         by_id = {each.id: each for each in (*findings, *self.state.unresolved)}
         state = replace(self.state, unresolved=list(by_id.values()))
-        taken = {action.id for action in self._actions + self._postponed}
+        taken = {action.id for action in (*self._actions, *self._postponed.values())}
         action = build_action(state, option, identify_action(option.kind, state.team + cause, taken))
         required = find_prerequisites(self._initial, self._steps, option.draft) if action.changes else []
         is_urgent = is_disruptive(state.unresolved[0]) and option.kind is not ActionKind.PLAN_AGAIN
         if action.is_fix or is_urgent:
             self._actions.append(structs.replace(action, requires=required))
         else:
-            _postpone(self._postponed, action)
+            self._postpone(action, option.topic)
         self.state = _advance(self.state, option)
         if self.state.cluster is not state.cluster:
             self._steps.append(Step(option.draft, len(self._actions), required))
@@ -270,7 +270,17 @@ class _Plan:
 
     def list_actions(self) -> list[Action]:
         """Return all actions with their ranks."""
-        return [structs.replace(each, rank=rank) for rank, each in enumerate(self._actions + self._postponed, 1)]
+        actions = [*self._actions, *self._postponed.values()]
+        return [structs.replace(each, rank=rank) for rank, each in enumerate(actions, 1)]
+
+    def _postpone(self, action: Action, topic: tuple[str, ...]) -> None:
+        """Append advice, or extend the same earlier advice, which a team gets for each of a victim's aggressors."""
+        key = (action.kind, topic or action.id, frozenset(action.victims))
+        if earlier := self._postponed.get(key):
+            fields = ("findings", "finding_ids", "notes", "rejected")
+            joined = {name: list(dict.fromkeys(getattr(earlier, name) + getattr(action, name))) for name in fields}
+            action = structs.replace(earlier, **joined)
+        self._postponed[key] = action
 
 
 def _resolve_load(plan: _Plan) -> None:
@@ -356,17 +366,6 @@ def _list_options(state: PlanState, group: Sequence[Finding]) -> list[Option]:
         options.append(further)
         has_removed_most = True
     return options
-
-
-def _postpone(postponed: list[Action], action: Action) -> None:
-    """Append advice, or extend the same earlier advice, which a team gets for each of a victim's aggressors."""
-    for position, earlier in enumerate(postponed):
-        if earlier.title == action.title and set(earlier.victims) == set(action.victims):
-            fields = ("findings", "finding_ids", "notes", "rejected")
-            joined = {name: list(dict.fromkeys(getattr(earlier, name) + getattr(action, name))) for name in fields}
-            postponed[position] = structs.replace(earlier, **joined)
-            return
-    postponed.append(action)
 
 
 def _merge(findings: Findings, others: Findings) -> Findings:

@@ -77,6 +77,32 @@ def check_safety(change: Transition) -> list[str]:
     return doubts
 
 
+def check_proposal(change: Transition) -> list[str]:
+    """Check a change that the workload's owner will review, and return the risks of its restart.
+
+    The owner decides what the workload may lose, and restarts it with every release. Raises `Blocked` unless the new
+    pods are known to be admitted.
+    """
+    rules = [size_is_bounded, manifest_is_known, policies_are_readable, pods_match_template, limit_ranges_allow]
+    if change.cpu or change.request:
+        rules += [qos_class_stays, quotas_allow]
+    old_request = read_total(change.old_spec, change.resource).request
+    if read_total(change.new_spec, change.resource).request > old_request:
+        rules += [autoscalers_ignore_request, no_pod_stays_pending]
+    try:
+        for rule in rules:
+            rule(change)
+    except Unchecked as doubt:
+        raise Blocked(str(doubt)) from None
+    risks = []
+    for rule in (one_replica_keeps_running, disruption_budgets_hold):
+        try:
+            rule(change)
+        except Blocked as risk:
+            risks.append(f"With the patch, {risk}.")
+    return risks
+
+
 def has_consent(state: PlanState, workload: str, annotation: str) -> bool:
     """Return whether a workload's owner accepts a loss for it, by a negative priority or by an annotation."""
     spec = state.next_pod(workload)["spec"]

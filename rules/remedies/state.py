@@ -240,6 +240,8 @@ class Option:
         nodes: The number of nodes that it adds.
         losers: Who loses what, as a phrase.
         compared: See `Action.options`. The first one supplies the gain. The planner fills it in if it is empty.
+        topic: For advice, what it points to besides its victims. The plan lists advice of the same kind, topic and
+            victims once. Advice without a topic is never merged.
     """
 
     kind: ActionKind
@@ -257,6 +259,9 @@ class Option:
     try_first: Change | None = None
     rejected: Sequence[str] = ()
     is_inseparable: bool = False
+    is_dead_end: bool = False
+    proposals: Sequence[Change] = ()
+    topic: tuple[str, ...] = ()
 
     def with_note(self, note: str) -> "Option":
         """Return a copy with one more note."""

@@ -28,7 +28,7 @@ class Transition:
         placement: A patch for the affinity, the tolerations and the node selector in the pod's spec.
         avoid: The workloads that it must no longer share a node with.
         evicted_from: The node from which its pods are evicted, or "".
-        request: A new request for memory or storage, and perhaps a higher limit, instead of `cpu`.
+        request: A new request for memory or storage, and perhaps a new limit, instead of `cpu`.
         is_pooling: Whether it helps to form a pool for batch work, whose load and spread the forecast has judged.
     """
 

@@ -23,6 +23,7 @@ _TYPES: Final = {
     "statefulset": ("apps/v1", "StatefulSet"),
     "daemonset": ("apps/v1", "DaemonSet"),
     "cronjob": ("batch/v1", "CronJob"),
+    "job": ("batch/v1", "Job"),
     "horizontalpodautoscaler": ("autoscaling/v2", "HorizontalPodAutoscaler"),
     "verticalpodautoscaler": ("autoscaling.k8s.io/v1", "VerticalPodAutoscaler"),
     "rollout": ("argoproj.io/v1alpha1", "Rollout"),
@@ -115,7 +116,7 @@ def describe_patch(cluster: Cluster, target: str, manifest: Json, patch: Json, s
     manager = find_manager(manifest)
     if manager and not manager.takes_patch:
         return describe_setting(target, summary, manager)
-    if kind not in _TYPES or not manifest:
+    if kind not in _TYPES or not manifest or (kind == "job" and not _job_takes(name, manifest, patch)):
         creator = Manager(f"whatever creates the pods of the {kind} {name}")
         return describe_setting(target, summary, manager or creator)
 
@@ -144,6 +145,11 @@ def without_command(change: Change) -> Change:
     return replace(change, command="", undo=undo)
 
 
+def _job_takes(name: str, manifest: Json, patch: Json) -> bool:
+    """The template of a Job cannot change, and a patch for one run of a series would miss the next."""
+    return manifest["metadata"]["name"] == name and "template" not in patch["spec"]
+
+
 def _build_patches(kind: str, manifest: Json, patch: Json) -> tuple[Json | list[Json], Json | list[Json]]:
     """Return a patch that the kind accepts, and its inverse."""
     spec_patch = read_mapping(patch, *_SPEC_PATH)
@@ -165,6 +171,8 @@ def _shortest_command(cluster: Cluster, target: str, patch: Json | list[Json]) -
     if list(spec) != ["containers"] or len(spec["containers"]) > 1:
         return general
     [container] = spec["containers"]
+    if "resources" not in container:
+        return general
     options = ["-c", container["name"]]
     for field, quantities in container["resources"].items():
         [(resource, quantity)] = quantities.items()

@@ -1,13 +1,15 @@
 """Apply and invert the strategic merge patches of the plan.
 
-Containers are merged by name. All other lists that the plan changes are replaced as a whole.
+Containers and their variables are merged by name. All other lists that the plan changes are replaced as a whole.
 """
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, Final
 
 from rules.framework.advice import Json
 from rules.remedies.model.pod_cpu import CONTAINER_LISTS
+
+_NAMED_LISTS: Final = (*CONTAINER_LISTS, "env")
 
 
 def read_mapping(document: Mapping[str, Any], *path: str) -> Json:
@@ -21,10 +23,10 @@ def read_mapping(document: Mapping[str, Any], *path: str) -> Json:
 
 
 def apply_patch(document: Json, patch: Json) -> Json:
-    """Return a patched copy of a document. The patch may name only containers that exist."""
+    """Return a patched copy of a document. The patch may name only containers and variables that exist."""
     result = dict(document)
     for key, value in patch.items():
-        if key in CONTAINER_LISTS:
+        if key in _NAMED_LISTS:
             changes = _index_by_name(value)
             result[key] = [apply_patch(each, changes.get(each["name"], {})) for each in document[key]]
         elif isinstance(value, dict):
@@ -40,7 +42,7 @@ def invert_patch(document: Json, patch: Json) -> Json:
     """Return the patch that restores the fields of `document` that `patch` sets, and touches no others."""
     inverse: Json = {}
     for key, value in patch.items():
-        if key in CONTAINER_LISTS:
+        if key in _NAMED_LISTS:
             originals = _index_by_name(document[key])
             inverse[key] = [invert_patch(originals[each["name"]], each) for each in value]
         elif isinstance(value, dict):
@@ -54,8 +56,8 @@ def list_container_operations(spec: Json, patch: Json) -> Iterator[Json]:
     """Yield a JSON patch (RFC 6902) for a custom resource, in which a merge patch would replace all containers.
 
     Args:
-        spec: The spec of the pod template, with the resources that it should have.
-        patch: A patch for that spec, which says whose resources to write.
+        spec: The spec of the pod template, with the values that it should have.
+        patch: A patch for that spec, which says whose resources or variables to write.
     """
     root = "/spec/template/spec"
     if "resources" in patch:
@@ -66,7 +68,17 @@ def list_container_operations(spec: Json, patch: Json) -> Iterator[Json]:
             if container["name"] in changed:
                 path = f"{root}/{key}/{position}"
                 yield {"op": "test", "path": f"{path}/name", "value": container["name"]}
-                yield {"op": "add", "path": f"{path}/resources", "value": read_mapping(container, "resources")}
+                yield from _list_field_operations(path, container, changed[container["name"]])
+
+
+def _list_field_operations(path: str, container: Json, patch: Json) -> Iterator[Json]:
+    if "resources" in patch:
+        yield {"op": "add", "path": f"{path}/resources", "value": read_mapping(container, "resources")}
+    changed = _index_by_name(patch.get("env", []))
+    for position, variable in enumerate(container.get("env") or ()):
+        if variable["name"] in changed:
+            yield {"op": "test", "path": f"{path}/env/{position}/name", "value": variable["name"]}
+            yield {"op": "replace", "path": f"{path}/env/{position}/value", "value": variable["value"]}
 
 
 def _index_by_name(containers: list[Json]) -> dict[str, Json]:

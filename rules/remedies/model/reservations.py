@@ -19,7 +19,7 @@ class ContainerRequest(NamedTuple):
         container: Its name.
         resource: The resource.
         amount: The request in bytes.
-        limit: A higher limit in bytes, or 0 to keep the limit. None is ever added or lowered, because a limit kills.
+        limit: The limit in bytes, or 0 to keep it. Only a proposal adds or lowers one, because a limit kills.
         group: The list of the pod's spec that has the container.
     """
 

@@ -22,11 +22,10 @@ from featurestore.records.findings import (
 from featurestore.records.incidents import ResourceKind, SharedResource
 from featurestore.records.shortage_wording import SHORTAGE_WORDING
 from pipeline.formats import format_bytes
+from pipeline.workload_names import FOREIGN_WORKLOAD
 from rules.remedies.options import drain_node, raise_memory_limit
 from rules.remedies.state import Draft, Option, PlanState, join_names, list_victims
 
-#: The words in the title of advice whose remedies were all blocked.
-DEAD_END: Final = "no safe change was found"
 #: The kind, the title and the reason, by cause.
 _ADVICE: Final = {
     Cause.NEIGHBOUR: (
@@ -107,7 +106,19 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
             return Option(
                 ActionKind.REDUCE_USAGE, title, Draft(state), dict.fromkeys(subjects, 1.0), False, reason=reason
             )
-    kind, title, reason = _ADVICE[subjects[0].cause]
+    return _advise_by_cause(state, findings)
+
+
+def _advise_by_cause(state: PlanState, findings: Sequence[Finding]) -> Option:
+    """Use the advice in `_ADVICE`, unless more is known or the reader is a team that cannot follow it."""
+    worst = findings[0]
+    subjects = [finding.subject for finding in findings]
+    cause = subjects[0].cause
+    aggressor = subjects[0].aggressor
+    nodes = [subject.node for subject in subjects]
+    kind, title, reason = _ADVICE[cause]
+    topic: tuple[str, ...] = (cause,)
+    is_dead_end = False
     suspects = (
         [name for name in worst.suspects if not state.is_foreign(name)] if isinstance(worst, SlowReplica) else []
     )
@@ -115,25 +126,34 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
         kind = ActionKind.EXAMINE_NODE
         title = f"Check whether {join_names(suspects)} slows down {{victims}} on {{nodes}}."
         reason = "Its usage grew while the replica was slow. Pause or move it, and see whether the replica recovers."
+        topic += (*suspects, *nodes)
     elif related := [each.related for each in subjects if each.related and not state.is_foreign(each.related)]:
         title = f"Look for a backend, disk or network link that {join_names(related)} shares with {{victims}}."
-    elif subjects[0].aggressor and list(list_victims(findings)) == [subjects[0].aggressor]:
+        topic += tuple(dict.fromkeys(related))
+    elif aggressor and list_victims(findings) == [aggressor]:
         title = "The replicas of {victims} slow each other down. Spread them over more nodes, or run fewer at once."
-        if state.cluster.is_spread(subjects[0].aggressor):
+        if state.cluster.is_spread(aggressor):
             title = "The replicas of {victims} slow each other down. Run fewer at once, or add nodes."
-    elif subjects[0].aggressor and state.is_foreign(subjects[0].aggressor):
+    elif aggressor and state.is_foreign(aggressor):
         title = "Ask the platform team to protect {victims}; no safe change was found in this namespace."
-    elif state.team and kind in (ActionKind.DRAIN_NODE, ActionKind.CORRECT_REQUESTS):
-        title = "Ask the platform team to examine {nodes}."
-    if isinstance(findings[0], NodeFinding) and findings[0].slowdown is None and findings[0].resource:
-        reason = (
-            f"{findings[0].node} ran short of {SharedResource(findings[0].resource).label}: {findings[0].detail}."
-        )
-    others = [name for name in list_victims(findings) if name != subjects[0].aggressor]
+        topic += (FOREIGN_WORKLOAD,)
+        is_dead_end = True
+    elif kind in (ActionKind.DRAIN_NODE, ActionKind.CORRECT_REQUESTS):
+        topic += tuple(dict.fromkeys(nodes))
+        if state.team:
+            title = "Ask the platform team to examine {nodes}."
+    elif cause in (Cause.NEIGHBOUR, Cause.CPU_LIMIT):
+        topic += (aggressor,)
+        is_dead_end = True
+    if isinstance(worst, NodeFinding) and worst.slowdown is None and worst.resource:
+        reason = f"{worst.node} ran short of {SharedResource(worst.resource).label}: {worst.detail}."
+    others = [name for name in list_victims(findings) if name != aggressor]
     victims = join_names(others or list_victims(findings))
-    nodes = join_names(subject.node for subject in subjects)
-    title = title.format(victims=victims, nodes=nodes, aggressor=subjects[0].aggressor)
-    return Option(kind, title, Draft(state), dict.fromkeys(subjects, 1.0), is_predicted=False, reason=reason)
+    title = title.format(victims=victims, nodes=join_names(nodes), aggressor=aggressor)
+    shares = dict.fromkeys(subjects, 1.0)
+    return Option(
+        kind, title, Draft(state), shares, is_predicted=False, reason=reason, is_dead_end=is_dead_end, topic=topic
+    )
 
 
 def describe_remainder(state: PlanState, rollouts: float) -> Option:
@@ -174,7 +194,10 @@ def _advise_examination(
         victims = sorted({finding.victim for finding in findings})
         title = f"Compare the logs of {join_names(victims)} from just before they exited."
     shares = {finding.subject: 1.0 for finding in findings}
-    return Option(ActionKind.EXAMINE_NODE, title, Draft(state), shares, is_predicted=False, reason=reason)
+    topic = (nodes,) if state.team else ()
+    return Option(
+        ActionKind.EXAMINE_NODE, title, Draft(state), shares, is_predicted=False, reason=reason, topic=topic
+    )
 
 
 def _advise_on_callee(state: PlanState, worst: Dependency, findings: Sequence[Finding]) -> Option:
@@ -183,7 +206,10 @@ def _advise_on_callee(state: PlanState, worst: Dependency, findings: Sequence[Fi
     title = CALLEE_ADVICE[worst.origin_state if origin == worst.path[-1] else OriginState.UNKNOWN].format(origin)
     reason = f"The calls of {callers[-1]} to it took longer. More replicas of the callers would only wait as well."
     shares = {finding.subject: 1.0 for finding in findings}
-    return Option(ActionKind.CHECK_BACKEND, title, Draft(state), shares, is_predicted=False, reason=reason)
+    topic = (worst.cause, origin)
+    return Option(
+        ActionKind.CHECK_BACKEND, title, Draft(state), shares, is_predicted=False, reason=reason, topic=topic
+    )
 
 
 def _advise_balancing(state: PlanState, finding: OwnLoad) -> Option:

@@ -35,13 +35,15 @@ def propose(state: PlanState, findings: Sequence[SlowNode]) -> Option:
     draft = Draft(state)
     options = {}
     obstacles = []
+    is_drain = True
     for node, own in by_node.items():
         try:
-            options[node] = _empty_node(draft, own)
+            options[node], is_drained = _empty_node(draft, own)
         except Blocked as reason:
             obstacles.append(reason)
         else:
             draft = options[node].draft
+            is_drain &= is_drained
     if not options:
         raise obstacles[0]
     if len(options) == 1:
@@ -49,7 +51,6 @@ def propose(state: PlanState, findings: Sequence[SlowNode]) -> Option:
         return option
     parts = list(options.values())
     nodes = join_names(sorted(options))
-    is_drain = all(part.title == _DRAIN_TITLE.format(node) for node, part in options.items())
     return replace(
         parts[-1],
         title=_DRAIN_TITLE.format(nodes) if is_drain else f"Cordon {nodes}, and move their slow pods off them.",
@@ -60,8 +61,8 @@ def propose(state: PlanState, findings: Sequence[SlowNode]) -> Option:
     )
 
 
-def _empty_node(earlier: Draft, findings: Sequence[SlowNode]) -> Option:
-    """Add the changes for the findings of one node to the `earlier` ones."""
+def _empty_node(earlier: Draft, findings: Sequence[SlowNode]) -> tuple[Option, bool]:
+    """Add the changes for the findings of one node to the `earlier` ones. Also return whether they drain it."""
     state = earlier.state
     node = findings[0].node
     short_for = max(sum((end - start for start, end in each.periods), timedelta(0)) for each in findings)
@@ -77,11 +78,13 @@ def _empty_node(earlier: Draft, findings: Sequence[SlowNode]) -> Option:
         draft = _drain(draft, node, LabelSelector())
     except Blocked as reason:
         option = _move_victims(draft, findings, str(reason))
+        is_drained = False
     else:
+        is_drained = True
         shares = {finding.subject: 1.0 for finding in findings}
         option = Option(ActionKind.DRAIN_NODE, _DRAIN_TITLE.format(node), draft, shares, cost=_COST, reason=REASON)
     _check_destinations(state, option.draft.state.cluster, findings[0])
-    return option
+    return option, is_drained
 
 
 def _check_peak(state: PlanState) -> None:

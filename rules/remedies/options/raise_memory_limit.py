@@ -1,22 +1,43 @@
-"""Raise the memory limit at which a container is killed, together with its request."""
+"""Raise the memory limit at which a container is killed or rereads its files, together with its request."""
 
 import math
 from collections.abc import Sequence
-from typing import Final
+from dataclasses import replace
+from typing import Final, NamedTuple
 
-from featurestore.records.finding_parts import ActionKind
-from featurestore.records.findings import MemoryLimit
+from featurestore.records.finding_parts import ActionKind, WorstOccurrence
+from featurestore.records.findings import Finding, MemoryLimit, NoisyNeighbour, Subject
+from featurestore.records.incidents import SharedResource
 from rules.remedies import edits
-from rules.remedies.model.pod_cpu import Amounts, list_containers, read_amounts
+from rules.remedies.model.pod_cpu import Amounts, list_containers, read_amounts, read_total
 from rules.remedies.model.reservations import MEMORY, format_quantity, round_up_bytes
-from rules.remedies.state import Blocked, Draft, Option, PlanState
+from rules.remedies.state import Blocked, Draft, Option, PlanState, importance
 
 #: A killed container has not shown how much it needs, so its limit is multiplied by this.
 _FACTOR: Final = 1.5
+#: The kernel rounds a limit down to whole pages.
+_PAGE_TOLERANCE: Final = 0.01
 _MECHANISM: Final = (
     "The kernel kills a container at its memory limit, even if the node has memory left. The higher request makes"
     " the scheduler reserve what the container has used."
 )
+REREADING_REASON: Final = "At its limit, the kernel drops its cached files, and it reads them from the disk again."
+REREADING_RISK: Final = "The metrics do not show how much memory it needs, so this limit may still be too low."
+
+
+class Rereading(NamedTuple):
+    """The worst `occurrence` in which a culprit reread its files, and the `shares` that end with that."""
+
+    occurrence: WorstOccurrence
+    shares: dict[Subject, float]
+
+
+class Doubling(NamedTuple):
+    """The `old` and the `new` memory of a `container`. Its request rises as much as its limit."""
+
+    container: str
+    old: Amounts
+    new: Amounts
 
 
 def propose(state: PlanState, findings: Sequence[MemoryLimit]) -> Option:
@@ -31,22 +52,71 @@ def propose(state: PlanState, findings: Sequence[MemoryLimit]) -> Option:
     [(container, old)] = killed
     limit = round_up_bytes(_FACTOR * old.limit)
     request = limit if old.request == old.limit else old.limit
-    draft = edits.raise_memory_limit(Draft(state), workload, container, Amounts(request, limit))
+    option = _build_option(state, workload, container, old, Amounts(request, limit))
+    risk = "The container was killed before it showed how much it needs, so this limit may still be too low."
+    return replace(option, shares={finding.subject: 1.0}, reason=explain(finding), mechanism=_MECHANISM, risks=[risk])
 
+
+def propose_for_rereading(state: PlanState, findings: Sequence[Finding]) -> Option | None:
+    """Double the limit of a culprit that loads the disk because it has no room for its page cache."""
+    rereading = find_rereading(findings)
+    if rereading is None:
+        return None
+    option = _build_option(state, rereading.occurrence.culprit.workload, *double_limit(state, rereading.occurrence))
+    mechanism = "The higher request makes the scheduler reserve the additional memory."
+    return replace(
+        option, shares=rereading.shares, reason=REREADING_REASON, mechanism=mechanism, risks=[REREADING_RISK]
+    )
+
+
+def find_rereading(findings: Sequence[Finding]) -> Rereading | None:
+    """Return how a culprit reread its files at its own memory limit, if most of its harm came that way."""
+    pairs = [each for each in findings if isinstance(each, NoisyNeighbour)]
+    rereading = [each for each in pairs if each.worst and each.worst.culprit.rereading_limit]
+    if 2 * sum(map(importance, rereading)) <= sum(map(importance, findings)):
+        return None
+    assert rereading[0].worst is not None
+    shares = {each.subject: 1.0 for each in pairs if each.resource == SharedResource.DISK}
+    return Rereading(rereading[0].worst, shares)
+
+
+def double_limit(state: PlanState, occurrence: WorstOccurrence) -> Doubling:
+    """Choose the container with the largest limit, because only the memory of the whole pod was measured."""
+    culprit = occurrence.culprit.workload
+    if not state.cluster.has_manifest(culprit):
+        raise Blocked(f"the limits of the containers of {culprit} are not known")
+    if has_room_for_cache(state, occurrence):
+        raise Blocked(f"the memory limit of {culprit} has been raised or removed since")
+    containers = state.next_pod(culprit)["spec"]["containers"]
+    memory = {container["name"]: read_amounts(container, MEMORY) for container in containers}
+    container = max(memory, key=lambda name: memory[name].limit)
+    old = memory[container]
+    return Doubling(container, old, Amounts(old.request + old.limit, 2 * old.limit))
+
+
+def has_room_for_cache(state: PlanState, occurrence: WorstOccurrence) -> bool:
+    """Return whether the limit at which a culprit reread its files has since been raised or removed."""
+    culprit = occurrence.culprit
+    if not culprit.rereading_limit or not state.cluster.has_manifest(culprit.workload):
+        return False
+    limit = read_total(state.next_pod(culprit.workload)["spec"], MEMORY).limit
+    return not limit or limit > (1 + _PAGE_TOLERANCE) * culprit.rereading_limit
+
+
+def _build_option(state: PlanState, workload: str, container: str, old: Amounts, new: Amounts) -> Option:
+    """Return the change with its title and cost. The caller says what it resolves, and why."""
+    draft = edits.raise_memory_limit(Draft(state), workload, container, new)
     has_several = len(list_containers(state.next_pod(workload)["spec"])) > 1
     subject = f"the container {container} of {workload}" if has_several else workload
-    step = f"{format_quantity(old.limit)} → {format_quantity(limit)}"
-    reserved = format_quantity((request - old.request) * state.count_pods(workload))
+    step = f"{format_quantity(old.limit)} → {format_quantity(new.limit)}"
+    reserved = format_quantity((new.request - old.request) * state.count_pods(workload))
     return Option(
         ActionKind.RAISE_LIMIT,
-        f"Raise the memory limit of {subject}: {step}, with a request of {format_quantity(request)}.",
+        f"Raise the memory limit of {subject}: {step}, with a request of {format_quantity(new.request)}.",
         draft,
-        {finding.subject: 1.0},
+        shares={},
         is_predicted=False,
         cost=f"Reserves {reserved} more memory. If other pods then no longer fit, a node autoscaler may add nodes.",
-        reason=explain(finding),
-        mechanism=_MECHANISM,
-        risks=["The container was killed before it showed how much it needs, so this limit may still be too low."],
     )
 
 
@@ -75,5 +145,4 @@ def _read_memory(state: PlanState, finding: MemoryLimit) -> dict[str, Amounts]:
 
 
 def _has_limit(memory: Amounts, finding: MemoryLimit) -> bool:
-    """The kernel rounds a limit down to whole pages."""
-    return math.isclose(memory.limit, finding.limit or 0.0, rel_tol=0.01)
+    return math.isclose(memory.limit, finding.limit or 0.0, rel_tol=_PAGE_TOLERANCE)

@@ -1,29 +1,34 @@
 """Advise the culprit's owner to let it take less: fewer parallel pods or threads, a lower I/O rate, or a limit.
 
 That takes something from the owner, so the option has no changes, and the rest of the plan does not count on it.
+If the field to set is known, the option proposes a patch for the owner to review.
 Each number follows from the room that the other pods leave on the node.
 """
 
 import math
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final, NamedTuple
 
-from featurestore.findings.harm import find_main_origin
 from featurestore.records.finding_parts import ActionKind, WorstOccurrence, count_spare_cpus
 from featurestore.records.findings import Finding, NoisyNeighbour, Subject
-from featurestore.records.incidents import REREADING, ResourceKind, SharedResource
+from featurestore.records.incidents import ResourceKind, SharedResource
 from pipeline.formats import count_noun, format_bytes, format_cores, format_duration, format_share, format_two_digits
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
+from rules.framework.advice import Json
+from rules.remedies import edits
 from rules.remedies.delivery.managers import find_manager
 from rules.remedies.model import autoscalers
 from rules.remedies.model.cluster import kind_of
+from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.model.patches import read_mapping
 from rules.remedies.model.pod_cpu import (
     ROUND_VALUES,
+    Amounts,
     listens,
     read_amounts,
     read_running,
@@ -31,6 +36,7 @@ from rules.remedies.model.pod_cpu import (
 )
 from rules.remedies.model.reservations import MEMORY, format_quantity, round_down_bytes, round_up_bytes
 from rules.remedies.model.schedules import read_interval, read_job_spec
+from rules.remedies.options import raise_memory_limit
 from rules.remedies.options.reserve import is_leak
 from rules.remedies.state import MIN_SHARE, Blocked, Draft, Option, PlanState, is_cpu_wait, join_names, list_exposed
 
@@ -56,6 +62,14 @@ class _CpuLoad(NamedTuple):
     room: float
 
 
+class _Reduction(NamedTuple):
+    """The owner's `task`, the `cores` that the culprit then uses, and how to `propose` it if the field is known."""
+
+    task: str
+    cores: float
+    propose: Callable[[], edits.Proposal] | None = None
+
+
 def propose(state: PlanState, findings: Sequence[Finding]) -> Option | None:
     """Propose the restraint for the resource through which the culprit does most harm."""
     worst = findings[0]
@@ -68,8 +82,8 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option | None:
     option = None
     if _is_advisor(state, worst):
         option = _name_own_settings(state, worst.aggressor, {each.subject: 1.0 for each in findings})
-    elif occurrence and find_main_origin(findings) == REREADING:
-        option = _end_rereading(state, occurrence, shares)
+    elif rereading := raise_memory_limit.find_rereading(findings):
+        option = _end_rereading(state, *rereading)
     elif occurrence and worst.resource == SharedResource.MEMORY:
         option = _limit_memory(state, occurrence, shares, leaks=is_leak(worst))
     elif occurrence and worst.resource == SharedResource.DISK:
@@ -90,7 +104,8 @@ def is_defect(state: PlanState, findings: Sequence[Finding]) -> bool:
     worst = findings[0]
     if state.is_foreign(worst.subject.aggressor):
         return False
-    return is_leak(worst) or find_main_origin(findings) == REREADING or _is_advisor(state, worst)
+    is_rereading = raise_memory_limit.find_rereading(findings) is not None
+    return is_leak(worst) or is_rereading or _is_advisor(state, worst)
 
 
 def _is_advisor(state: PlanState, finding: Finding) -> bool:
@@ -111,19 +126,70 @@ def _name_own_settings(state: PlanState, culprit: str, shares: Mapping[Subject, 
     return replace(_advise(state, title, shares, reason), cost="New slowdowns are found later.", losers="The advisor")
 
 
+def _add_proposal(option: Option, propose: Callable[[], edits.Proposal]) -> Option:
+    """Add a patch to the advice, or say why there is none. The advice holds either way."""
+    try:
+        with ErrorBoundary() as failure:
+            change, notes, risks = propose()
+    except Blocked as obstacle:
+        return option.with_note(f"No patch is given, because {obstacle}.")
+    if failure.reason:
+        return option.with_note(f"No patch is given, because {failure.reason}.")
+    draft = replace(option.draft, notes=(*option.draft.notes, *notes))
+    cost = option.cost
+    if change.patch and not is_batch(change.target):
+        cost += " The patch restarts its pods."
+    return replace(option, draft=draft, cost=cost, risks=[*option.risks, *risks], proposals=[change])
+
+
+def _find_main_container(state: PlanState, culprit: str, resource: str = "cpu") -> Json:
+    """Return the container of the workload's own template that requests most."""
+    pod = state.cluster.template(culprit) or state.next_pod(culprit)
+    containers: list[Json] = pod["spec"]["containers"]
+    return max(containers, key=lambda container: read_amounts(container, resource).request)
+
+
+def _propose_limit(state: PlanState, culprit: str, resource: str, limit: float) -> edits.Proposal:
+    """Give the main container the limit of the whole pod. A smaller part of it could be below its usual usage."""
+    name = _find_main_container(state, culprit, resource)["name"]
+    spec = state.next_pod(culprit)["spec"]
+    present = {container["name"]: read_amounts(container, resource) for container in spec["containers"]}
+    if name not in present:
+        raise Blocked(f"the pods of {culprit} differ from its template")
+    if 0 < present[name].limit <= limit:
+        raise Blocked(f"its main container, {name}, already has such a limit")
+    propose = edits.propose_memory if resource == MEMORY else edits.propose_cpu
+    proposal = propose(state, culprit, name, Amounts(present[name].request, limit))
+    if len(read_running(spec)) == 1:
+        return proposal
+    risk = f"The change limits only the container {name}, which requests most. Check that it is the one at fault."
+    return proposal._replace(risks=[*proposal.risks, risk])
+
+
 def _end_rereading(state: PlanState, occurrence: WorstOccurrence, shares: Mapping[Subject, float]) -> Option:
+    """Leave the higher limit to the owner, for the case that it is not safe enough as a change of the plan."""
     culprit = occurrence.culprit.workload
     title = f"Ask the owner of {culprit} to raise its memory limit"
-    request, limit = read_total(state.next_pod(culprit)["spec"], MEMORY)
+    option = _advise(state, f"{title}.", shares, raise_memory_limit.REREADING_REASON)
+    option = replace(option, cost="It uses more memory, so its request has to rise as much.")
+    try:
+        container, old, new = raise_memory_limit.double_limit(state, occurrence)
+        _check_node_has_room(state, occurrence, old.limit)
+    except Blocked as obstacle:
+        return option.with_note(f"No value is advised, because {obstacle}.")
+    proposed = _add_proposal(option, partial(edits.propose_memory, state, culprit, container, new))
+    if not proposed.proposals:
+        return proposed
+    title += f" from {format_quantity(old.limit)}, at first to {format_quantity(new.limit)}."
+    return replace(proposed, title=title, risks=[*proposed.risks, raise_memory_limit.REREADING_RISK])
+
+
+def _check_node_has_room(state: PlanState, occurrence: WorstOccurrence, added_bytes: float) -> None:
+    """The culprit's pods may be tied to their node."""
     nodes = state.cluster.view.nodes
     free = nodes.free[MEMORY][nodes.index[occurrence.node]] if occurrence.node in nodes.index else 0.0
-    if limit and occurrence.culprit.pods * (2 * limit - request) <= free:
-        title += f" from {format_quantity(limit)}, at first to {format_quantity(2 * limit)}"
-    reason = (
-        "At its limit, the kernel drops its cached files, and it reads them from the disk again. The metrics do not"
-        " show how much memory it needs. If the limit was raised after the last harm, wait for the result."
-    )
-    return replace(_advise(state, f"{title}.", shares, reason), cost="It uses more memory; raise its request too.")
+    if occurrence.culprit.pods * added_bytes > free:
+        raise Blocked(f"{occurrence.node} has too little unrequested memory for twice the limit")
 
 
 def _limit_memory(
@@ -138,12 +204,13 @@ def _limit_memory(
             " request is enough, and moving it only changes the victims."
         )
     try:
-        limit = format_quantity(_choose_memory_limit(state, occurrence))
+        limit_bytes = _choose_memory_limit(state, occurrence)
     except Blocked as obstacle:
         if not leaks:
             raise
         option = _advise(state, f"Ask the owner of {culprit} to stop its growth.", shares, reason)
         return option.with_note(f"No limit is advised, because {obstacle}.")
+    limit = format_quantity(limit_bytes)
     task = "stop its growth" if leaks else "let it use less memory"
     title = (
         f"Ask the owner of {culprit} to {task}, and to set a memory limit of {limit}{_name_scope(state, culprit)}."
@@ -151,8 +218,9 @@ def _limit_memory(
     reason += f" One of its pods reached {format_bytes((usage.after or 0.0) / usage.pods)}."
     cost = f"Whenever it needs more than {limit}, {culprit} is killed instead of its neighbours."
     option = replace(_advise(state, title, shares, reason), cost=cost, losers=f"{culprit}: killed at its limit")
+    option = _add_proposal(option, partial(_propose_limit, state, culprit, MEMORY, limit_bytes))
     if not usage.request:
-        return option.with_note("Set a memory request too. Without one, Kubernetes requests the whole limit.")
+        return option.with_note("Set a memory request too, even one of 0, or Kubernetes requests the whole limit.")
     return option
 
 
@@ -206,7 +274,7 @@ def _restrain_cpu(state: PlanState, waiting: Sequence[NoisyNeighbour]) -> Option
     if 0 < _THREAD_CORES * present_limit * load.pods < load.cores:
         raise Blocked(f"the CPU limit of {culprit} has been lowered since its usage was measured")
     if reduction := _reduce_parallelism(state, culprit, load):
-        task, cores = reduction
+        task, cores, propose_patch = reduction
         relief = _MAX_RELIEF
         limit_relief = format_share(1 - cores / load.cores)
         mechanism = f"At the same usage, a CPU limit would remove only about {limit_relief} of the waiting."
@@ -214,6 +282,7 @@ def _restrain_cpu(state: PlanState, waiting: Sequence[NoisyNeighbour]) -> Option
         limit = _choose_cpu_limit(state, culprit, load)
         task = f"set a CPU limit of {format_cores(limit)}{_name_scope(state, culprit)}"
         cores = limit * load.pods
+        propose_patch = partial(_propose_limit, state, culprit, "cpu", limit)
         relief = 1 - cores / load.cores
         mechanism = "A limit helps only for the share of the time in which it throttles."
     shares = {each.subject: relief * each.contention.wait_share for each in waiting if each.contention}
@@ -224,7 +293,8 @@ def _restrain_cpu(state: PlanState, waiting: Sequence[NoisyNeighbour]) -> Option
     option = _advise(state, f"Ask the owner of {culprit} to {task}.", shares, reason)
     # Nothing shows how much of a slowdown on other nodes follows from the waiting on this one.
     is_predicted = not any(each.remote_slowdown for each in waiting)
-    return _add_cost(replace(option, mechanism=mechanism, is_predicted=is_predicted), culprit, load.cores / cores)
+    option = _add_cost(replace(option, mechanism=mechanism, is_predicted=is_predicted), culprit, load.cores / cores)
+    return _add_proposal(option, propose_patch) if propose_patch else option
 
 
 def _measure_cpu_load(state: PlanState, waiting: Sequence[NoisyNeighbour]) -> _CpuLoad | None:
@@ -256,8 +326,8 @@ def _measure_cpu_load(state: PlanState, waiting: Sequence[NoisyNeighbour]) -> _C
     return min(loads, key=lambda load: load.room - load.cores, default=None)
 
 
-def _reduce_parallelism(state: PlanState, culprit: str, load: _CpuLoad) -> tuple[str, float] | None:
-    """Return the owner's task and the cores that the culprit then uses, or None if not even one thread fits."""
+def _reduce_parallelism(state: PlanState, culprit: str, load: _CpuLoad) -> _Reduction | None:
+    """Return fewer pods or threads, or None if not even one thread fits."""
     # The usage was measured on a full node. With room, each thread takes a whole core.
     threads = math.ceil(max(state.usage[culprit].busy_cores, load.cores / load.pods) / _THREAD_CORES)
     spec = state.next_pod(culprit)["spec"]
@@ -266,18 +336,23 @@ def _reduce_parallelism(state: PlanState, culprit: str, load: _CpuLoad) -> tuple
     if is_batch(culprit) and 0 < pods < load.pods:
         task = f"run at most {count_noun(pods, 'parallel pod')} on a node, instead of {load.pods}"
         if read_job_spec(state.cluster, culprit).get("parallelism") != load.pods:
-            return task, pods * demand
+            return _Reduction(task, pods * demand)
         # All its pods shared the node. They now run in rounds, the last of which may not be full.
         rounds = _count_rounds(state, culprit, pods) / _count_rounds(state, culprit, load.pods)
-        return f"{task} (parallelism: {pods})", min(pods * demand, load.pods * demand / rounds)
+        cores = min(pods * demand, load.pods * demand / rounds)
+        propose_patch = partial(edits.propose_parallelism, state, culprit, pods)
+        return _Reduction(f"{task} (parallelism: {pods})", cores, propose_patch)
     fewer = math.floor(load.room / load.pods)
     if not 0 < fewer < threads or load.room < load.pods * state.request_of(culprit):
         return None
     task = f"run at most {count_noun(fewer, 'parallel thread')} in each pod"
-    for name, value in _read_thread_variables(state, culprit).items():
-        if value > fewer:
-            task += f" ({name}={fewer})"
-    return task, fewer * load.pods
+    too_high = {name: value for name, value in _read_thread_variables(state, culprit).items() if value > fewer}
+    if not too_high:
+        return _Reduction(task, fewer * load.pods)
+    task += "".join(f" ({name}={fewer})" for name in too_high)
+    container = _find_main_container(state, culprit)["name"]
+    propose_patch = partial(edits.propose_threads, state, culprit, container, too_high, fewer)
+    return _Reduction(task, fewer * load.pods, propose_patch)
 
 
 def _count_rounds(state: PlanState, culprit: str, parallelism: int = 0) -> int:
@@ -289,9 +364,8 @@ def _count_rounds(state: PlanState, culprit: str, parallelism: int = 0) -> int:
 
 def _read_thread_variables(state: PlanState, culprit: str) -> dict[str, int]:
     """Return the numbers of threads that the environment sets for the workload's own largest container."""
-    pod = state.cluster.template(culprit) or state.next_pod(culprit)
-    main = max(pod["spec"]["containers"], key=lambda container: read_amounts(container).request)
-    values = {variable["name"]: variable.get("value") or "" for variable in main.get("env") or ()}
+    variables = _find_main_container(state, culprit).get("env") or ()
+    values = {variable["name"]: variable.get("value") or "" for variable in variables}
     return {name: int(values[name]) for name in _THREAD_VARIABLES if _COUNT.fullmatch(values.get(name, ""))}
 
 

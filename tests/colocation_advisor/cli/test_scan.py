@@ -163,8 +163,8 @@ def test_explains_why_one_service_was_slow(scan: Scan) -> None:
 
 def test_writes_the_report_and_explains_missing_patches(scan: Scan, tmp_path: Path) -> None:
     result = scan("complete", "--html", "report.html", "--patches", "patches")
-    assert result.code == 3
-    assert "action 1 has no patch" in result.err and "without the Kubernetes API" in result.out
+    assert result.code == 0
+    assert "Step 1 has no patch" in result.err and "without the Kubernetes API" in result.out
     assert list((tmp_path / "patches").iterdir()) == []
     assert "batch/hog slowed down shop/web: 20 → " in result.out
     html = (tmp_path / "report.html").read_text()

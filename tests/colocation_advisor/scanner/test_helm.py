@@ -81,10 +81,12 @@ def test_autoscaler_of_helm_create_keeps_its_threshold(tmp_path: Path) -> None:
     subprocess.run(["helm", "create", tmp_path / "web"], check=True)
     file = tmp_path / "prod.yaml"
     file.write_text(yaml.safe_dump(RESOURCES | {"autoscaling": {"enabled": True, "maxReplicas": 2}}))
-    write_patches([plan(tmp_path / "web", 1, str(file))], tmp_path)
+    write_patches(Findings(plan=[plan(tmp_path / "web", 1, str(file))]), tmp_path)
     values = yaml.safe_load((tmp_path / "1-values-shop_web.yaml").read_text())
     millicores = 80 * 100 // values.pop("autoscaling")["targetCPUUtilizationPercentage"]
     assert values == {"resources": {"requests": {"cpu": "1" if millicores == 1000 else f"{millicores}m"}}}
+    header = (tmp_path / "1-values-shop_web.yaml").read_text()
+    assert all(text in header for text in ("the Helm release web", "CPU target: 80 % → ", "CPU request: 100m → "))
 
 
 @pytest.mark.parametrize("is_string", [False, True])
@@ -144,7 +146,8 @@ def test_team_turns_unchecked_values_into_proven_ones_without_a_cluster(tmp_path
     [action] = add_plan(build_findings(), install(chart, 3), for_teams=True).team_plans["shop"]
     unchecked = action.changes[0].helm
     assert (unchecked.is_proven, list(unchecked.values)) == (False, ["resources"])
-    assert [path.name for path in write_patches([action], tmp_path).files] == ["1-shop_deployment_web.yaml"]
+    files = write_patches(Findings(plan=[action]), tmp_path).files
+    assert [path.name for path in files] == ["1-shop_deployment_web.yaml"]
     command = unchecked.check_command.replace("colocate", f"{sys.executable} -m colocation_advisor.cli", 1)
     output = subprocess.check_output(f"CHART='{chart}'; VALUES={file}; {command}", shell=True)
     assert yaml.safe_load(output) == {"front": unchecked.values}
