@@ -22,7 +22,10 @@ def describe_changes(findings: Findings, action: Action, changes: Sequence[Chang
 
     # The plans that earlier versions stored have no edits.
     lines = [f"{subject}: change the {fields}" if edits else action.title, ""]
-    lines += [f"Problem: {problem.title}" for problem in problems]
+    for problem in problems:
+        further_victims = [names.get(name, name) for name in workloads if name in problem.victims[1:]]
+        role = f" The victims include {join_names(further_victims)}." if further_victims else ""
+        lines.append(f"Problem: {problem.title}{role}")
     lines.append(f"Managed by: {managers or 'no application or release that the cluster names'}")
     for edit in edits:
         prefix = f"{names.get(edit.workload, edit.workload)}, " if len(workloads) > 1 else ""

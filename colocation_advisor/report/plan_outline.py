@@ -165,8 +165,9 @@ def _describe_trial(action: Action, names: Names, detail: Detail) -> Iterator[Bl
 
 def _describe_changes(action: Action, names: Names, detail: Detail) -> Iterator[Block]:
     is_complete = detail is Detail.EVERYTHING
-    with_values = {change.manager for change in action.changes if change.helm}
-    for change in action.changes:
+    changes = [*action.changes, *action.proposals] if is_complete else action.changes
+    with_values = {change.manager for change in changes if change.helm}
+    for change in changes:
         if is_complete or not change.command:
             yield Item("Change", _summarize_change(change, names))
         if change.command:

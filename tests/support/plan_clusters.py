@@ -173,3 +173,10 @@ def build_findings(
         cpu_usage=[*(usage(victim, 0.16, request) for victim in victims), usage(aggressor, 0.8, request)],
         latency_metrics=dict.fromkeys(victims, "seconds"),
     )
+
+
+def find_hog(victims: Sequence[str] = (WEB,), culprit: str = HOG, cores: float = 12, others: float = 4) -> Findings:
+    """Return the findings against a culprit whose pods use `cores` each on n1, where all other pods use `others`."""
+    findings = build_findings(victims, culprit)
+    hog = msgspec.structs.replace(usage(culprit, cores), other_cores={"n1": others}, run_s=540)
+    return msgspec.structs.replace(findings, cpu_usage=[*findings.cpu_usage[:-1], hog])

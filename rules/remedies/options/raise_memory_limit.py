@@ -9,7 +9,7 @@ from featurestore.records.finding_parts import ActionKind, WorstOccurrence
 from featurestore.records.findings import Finding, MemoryLimit, NoisyNeighbour, Subject
 from featurestore.records.incidents import SharedResource
 from rules.remedies import edits
-from rules.remedies.model.pod_cpu import Amounts, list_containers, read_amounts, read_total
+from rules.remedies.model.pod_cpu import Amounts, list_containers, read_amounts, read_running
 from rules.remedies.model.reservations import MEMORY, format_quantity, round_up_bytes
 from rules.remedies.state import Blocked, Draft, Option, PlanState, importance
 
@@ -91,6 +91,8 @@ def double_limit(state: PlanState, occurrence: WorstOccurrence) -> Doubling:
     memory = {container["name"]: read_amounts(container, MEMORY) for container in containers}
     container = max(memory, key=lambda name: memory[name].limit)
     old = memory[container]
+    if not old.limit:
+        raise Blocked(f"the memory limit of {culprit} is not that of one of its main containers")
     return Doubling(container, old, Amounts(old.request + old.limit, 2 * old.limit))
 
 
@@ -99,7 +101,10 @@ def has_room_for_cache(state: PlanState, occurrence: WorstOccurrence) -> bool:
     culprit = occurrence.culprit
     if not culprit.rereading_limit or not state.cluster.has_manifest(culprit.workload):
         return False
-    limit = read_total(state.next_pod(culprit.workload)["spec"], MEMORY).limit
+    spec = state.next_pod(culprit.workload)["spec"]
+    # As in the measurement, a container without a limit does not remove that of the others.
+    running = [each for each in list_containers(spec) if each["name"] in read_running(spec)]
+    limit = read_amounts(spec, MEMORY).limit or sum(read_amounts(each, MEMORY).limit for each in running)
     return not limit or limit > (1 + _PAGE_TOLERANCE) * culprit.rereading_limit
 
 

@@ -1,12 +1,9 @@
 """One problem gets one small fix. The culprit uses 12 of 16 cores, and the other pods use 4."""
 
-from collections.abc import Sequence
-
 import pytest
-from msgspec.structs import replace
 
 from featurestore.findings.problems.grouping import add_problems
-from featurestore.records.finding_parts import Action
+from featurestore.records.finding_parts import Action, Edit
 from featurestore.records.findings import Findings, OwnLoad
 from rules.remedies.model import errors
 from rules.remedies.model.schedules import read_interval
@@ -22,8 +19,8 @@ from tests.support.plan_clusters import (
     build_findings,
     container,
     edited,
+    find_hog,
     guaranteed,
-    usage,
     vertical_autoscaler,
     workload,
 )
@@ -31,12 +28,6 @@ from tests.support.plan_clusters import (
 CRON = "batch/cronjob/report"
 MANY = [f"shop/deployment/web{number}" for number in range(7)]
 TWO = {"n1": "16", "n2": "16"}
-
-
-def find(victims: Sequence[str] = (WEB,), culprit: str = HOG, cores: float = 12, others: float = 4) -> Findings:
-    findings = build_findings(victims, culprit)
-    hog = replace(usage(culprit, cores), other_cores={"n1": others}, run_s=540)
-    return replace(findings, cpu_usage=[*findings.cpu_usage[:-1], hog])
 
 
 def plan_without_restarts(findings: Findings, *culprit: list[Json], cores: str = "16") -> list[Action]:
@@ -48,13 +39,14 @@ def plan_without_restarts(findings: Findings, *culprit: list[Json], cores: str =
 def test_many_equal_victims_get_advice_first_and_then_a_command() -> None:
     hog = workload(HOG, ["n1"], container(env=[{"name": "GOMAXPROCS", "value": "16"}]))
     cluster = build_cluster({"n1": "16"}, hog, *(workload(name, ["n1"]) for name in MANY))
-    planned = add_problems(add_plan(find(MANY), cluster))
+    planned = add_problems(add_plan(find_hog(MANY), cluster))
     advice, change = planned.plan
     assert advice.title.endswith("at most 10 parallel threads in each pod (GOMAXPROCS=10).")  # 2 cores stay idle.
     assert "1.2 times as long" in advice.cost
     assert (advice.changes, advice.try_first, planned.problems[0].action) == ([], None, 0)
     assert change.changes[0].command
     assert change.requires == []
+    assert advice.list_edits() == [Edit(HOG, "GOMAXPROCS", "16", "10")]
 
 
 def test_three_victims_with_most_of_the_harm_are_enough() -> None:
@@ -77,17 +69,17 @@ def test_a_daemon_set_among_the_victims_does_not_keep_the_culprit_in_place() -> 
 def test_a_job_gets_fewer_pods_and_its_own_field() -> None:
     job = workload(CRON, ["n1"] * 6)
     job[0]["spec"]["jobTemplate"]["spec"]["parallelism"] = 6
-    action, *_ = plan_without_restarts(find(culprit=CRON, cores=2), job)
+    action, *_ = plan_without_restarts(find_hog(culprit=CRON, cores=2), job)
     assert action.title.endswith("at most 5 parallel pods on a node, instead of 6 (parallelism: 5).")
     job[0]["spec"]["jobTemplate"]["spec"]["completions"] = 6
-    [action] = plan_without_restarts(find(culprit=CRON, cores=2), edited(job, schedule="*/15 * * * *"))
+    [action] = plan_without_restarts(find_hog(culprit=CRON, cores=2), edited(job, schedule="*/15 * * * *"))
     assert "would run for 18 min" in action.rejected[-1]  # Two rounds of 9 minutes
 
 
 @pytest.mark.parametrize(("threads", "state"), [("10", "changed"), ("16", "active")])
 def test_the_advice_ends_once_the_manifest_follows_it(threads: str, state: str) -> None:
     hog = workload(HOG, ["n1"], container(env=[{"name": "GOMAXPROCS", "value": threads}]))
-    planned = judge_and_plan(find(), build_cluster({"n1": "16"}, workload(WEB, ["n1"]), hog))
+    planned = judge_and_plan(find_hog(), build_cluster({"n1": "16"}, workload(WEB, ["n1"]), hog))
     assert planned.findings[0].state == state
     assert bool(planned.plan) == (state == "active")
 
@@ -95,7 +87,7 @@ def test_the_advice_ends_once_the_manifest_follows_it(threads: str, state: str) 
 @pytest.mark.parametrize(("request_", "limit", "gain"), [("100m", "400m", 0.56), ("600m", "600m", 0.33)])
 def test_a_limit_gains_only_the_time_for_which_it_throttles(request_: str, limit: str, gain: float) -> None:
     hog = edited(workload(HOG, ["n1"], container(request=request_)), strategy={"type": "Recreate"})
-    [action] = plan_without_restarts(find(cores=0.9, others=0.2), hog, cores="1")
+    [action] = plan_without_restarts(find_hog(cores=0.9, others=0.2), hog, cores="1")
     assert action.title.endswith(f"CPU limit of {limit}.")
     assert action.gain_share == pytest.approx(gain, abs=0.01)
 
@@ -112,7 +104,7 @@ def test_a_limit_gains_only_the_time_for_which_it_throttles(request_: str, limit
     ],
 )
 def test_a_harmful_restraint_is_declined_with_its_reason(name: str, objects: list[Json], reason: str) -> None:
-    [action] = plan_without_restarts(find(culprit=name, cores=0.9, others=0.2), objects, cores="1")
+    [action] = plan_without_restarts(find_hog(culprit=name, cores=0.9, others=0.2), objects, cores="1")
     assert action.kind != "restrain"
     assert reason in action.rejected[-1]
 
@@ -127,7 +119,7 @@ def test_the_shortest_interval_of_a_schedule(schedule: str, minutes: int) -> Non
 
 def test_the_advisor_names_its_own_settings_and_gets_no_node() -> None:
     advisor = "tools/deployment/colocation-advisor"
-    [action] = plan_without_restarts(find(culprit=advisor), workload(advisor, ["n1"]))
+    [action] = plan_without_restarts(find_hog(culprit=advisor), workload(advisor, ["n1"]))
     assert "settings.schedule.learn" in action.title
 
 

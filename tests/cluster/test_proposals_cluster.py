@@ -1,0 +1,95 @@
+"""A real API server accepts each kind of patch for a culprit's owner, and changes only the intended fields."""
+
+from collections.abc import Callable
+from functools import partial
+
+import pytest
+
+from rules.remedies import edits
+from rules.remedies.model.pod_cpu import Amounts
+from rules.remedies.plan import build_state
+from rules.remedies.state import PlanState
+from tests.support.cluster import Cluster
+from tests.support.incident_nodes import GIB
+from tests.support.plan_clusters import Json, build_cluster, build_findings, container, workload
+
+pytestmark = pytest.mark.cluster
+
+VARIABLES = [{"name": "MODE", "value": "fast"}, {"name": "GOMAXPROCS", "value": "16"}]
+APP = ("template", "spec", "containers", 1)
+THREADS = partial(edits.propose_threads, container="app", old={"GOMAXPROCS": 16}, threads=3)
+FEWER_THREADS = {(*APP, "env", 1, "value"): "3"}
+#: The kind of the workload, the proposal, and the fields of the spec that then differ.
+CASES = {
+    "threads": ("deployment", THREADS, FEWER_THREADS),
+    "threads of a Rollout": ("rollout", THREADS, FEWER_THREADS),
+    "CPU limit": (
+        "deployment",
+        partial(edits.propose_cpu, container="app", cpu=Amounts(0.1, 0.4)),
+        {(*APP, "resources", "limits", "cpu"): "400m"},
+    ),
+    "memory limit": (
+        "cronjob",
+        partial(edits.propose_memory, container="app", memory=Amounts(0, 4 * GIB)),
+        {
+            ("jobTemplate", "spec", *APP, "resources", "limits", "memory"): "4Gi",
+            ("jobTemplate", "spec", *APP, "resources", "requests", "memory"): "0",
+        },
+    ),
+    "parallelism of a CronJob": (
+        "cronjob",
+        partial(edits.propose_parallelism, pods=2),
+        {("jobTemplate", "spec", "parallelism"): 2},
+    ),
+    "parallelism of a Job": ("job", partial(edits.propose_parallelism, pods=2), {("parallelism",): 2}),
+}
+
+
+def flatten(value: object, path: tuple = ()) -> dict[tuple, object]:
+    if isinstance(value, list):
+        value = dict(enumerate(value))
+    if not isinstance(value, dict):
+        return {path: value}
+    return {key: leaf for name, child in value.items() for key, leaf in flatten(child, (*path, name)).items()}
+
+
+def build_manifest(kind: str, name: str) -> Json:
+    containers = [container("proxy", image="proxy"), container(image="app", env=VARIABLES)]
+    [manifest] = workload(f"default/{kind}/{name}", [], *containers)
+    manifest["metadata"]["name"] = name
+    if kind in ("job", "cronjob"):
+        job = manifest["spec"]["jobTemplate"]["spec"] if kind == "cronjob" else manifest["spec"]
+        del job["selector"]
+        job["parallelism"] = 6
+        job["template"]["spec"]["restartPolicy"] = "Never"
+    if kind == "cronjob":
+        manifest["spec"]["schedule"] = "@daily"
+    return manifest
+
+
+@pytest.mark.parametrize(("kind", "propose", "expected"), CASES.values(), ids=CASES)
+def test_proposal_is_accepted(
+    cluster: Cluster, kind: str, propose: Callable[[PlanState, str], edits.Proposal], expected: dict
+) -> None:
+    name = cluster.prefix
+    key = f"default/{kind}/{name}"
+    manifest = build_manifest(kind, name)
+    model = build_cluster({"n1": "16"}).with_controller(key, manifest)
+    patch = propose(build_state(build_findings(), model), key).change.patch
+
+    # A Deployment stands in for a Rollout, whose template has the same path.
+    collection = f"/apis/batch/v1/namespaces/default/{kind}s"
+    if kind in ("deployment", "rollout"):
+        collection = "/apis/apps/v1/namespaces/default/deployments"
+    before = cluster.create(collection, {"metadata": manifest["metadata"], "spec": manifest["spec"]})
+    patch_type = "json-patch" if kind == "rollout" else "strategic-merge-patch"
+    path = f"{collection}/{name}?fieldValidation=Strict"
+    status, after = cluster.call("PATCH", path, patch, f"application/{patch_type}+json")
+    assert status == 200, after
+    for spec in (before["spec"], after["spec"]):  # A merge may reorder the lists whose entries have names.
+        pod = spec.get("jobTemplate", {"spec": spec})["spec"]["template"]["spec"]
+        pod["containers"].sort(key=lambda each: each["name"], reverse=True)
+        pod["containers"][1]["env"].sort(key=lambda each: each["name"], reverse=True)
+    old = flatten(before["spec"])
+    new = flatten(after["spec"])
+    assert {path: new.get(path) for path in old.keys() | new.keys() if old.get(path) != new.get(path)} == expected
