@@ -98,8 +98,8 @@ def findings() -> Dashboard:
             empty=_NO_NEIGHBOUR,
         ),
         time_series_panel(
-            "Time lost in the last day, by aggressor",
-            "The ten most costly aggressors.",
+            "Time lost in the last day, by culprit",
+            "The ten most costly culprits.",
             Query(f"topk(10, {_time_lost_by('aggressor')})", "{{cluster}} {{aggressor}}"),
             unit="s",
             stacked=True,
@@ -107,7 +107,7 @@ def findings() -> Dashboard:
         ),
         table_panel(
             "Time lost in the last day, by victim",
-            "What each workload loses to all of its aggressors.",
+            "What each workload loses to all of its culprits.",
             Query(_time_lost_by("victim"), "lost in the last day"),
             units={"lost in the last day": "s"},
             empty="No workload of these namespaces has a measured loss of request time.",
@@ -134,8 +134,8 @@ def findings() -> Dashboard:
     by_status = merge_replicas(f"colocation_pairs{{{CLUSTER}}}", "cluster", "status")
     evidence = (
         heat_map_panel(
-            "Victim by aggressor",
-            "Slowdown of the victim (row) while the aggressor (column) runs on its node, for the verdict found.",
+            "Victim by culprit",
+            "Slowdown of the victim (row) while the culprit (column) runs on its node, for the verdict found.",
             Query(f"max by (victim, aggressor) ({confirmed_pairs} {_WITHOUT_WAITING})"),
             row="victim",
             column="aggressor",

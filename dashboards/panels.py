@@ -45,6 +45,7 @@ _PAGES = {
 }
 #: The headings of the labels whose names are not plain words.
 _HEADINGS = {
+    "aggressor": "culprit",
     "arm": "group",
     "dominant": "main resource",
     "interference_class": "class",
@@ -226,7 +227,7 @@ def _link_names(panel: table.Panel, labels: Sequence[str]) -> None:
     for column, page in _PAGES.items():
         if column in labels:
             link = {"title": f"Open this {page}", "url": f"${{ui:raw}}/ui/{page}?{parameters}", "targetBlank": True}
-            panel.override_by_name(column, [DynamicConfigValue("links", [link])])
+            panel.override_by_name(_HEADINGS.get(column, column), [DynamicConfigValue("links", [link])])
 
 
 def heat_map_panel(

@@ -26,7 +26,7 @@ from rules.view.policy_settings import Policy
 from rules.view.snapshot_conversion import read_load_pairs, read_nodes, read_workloads, select_cluster
 
 #: The rule ``interference`` decides this for each pod, from the pods that run at that time.
-BEST_NODE_NOTE = "A function's pod still joins an aggressor if all other nodes are worse."
+BEST_NODE_NOTE = "A function's pod still joins a culprit if all other nodes are worse."
 
 
 class WebhookStatus(msgspec.Struct, frozen=True):

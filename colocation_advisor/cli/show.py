@@ -66,7 +66,7 @@ _DECISION_COLUMNS = ("at", "namespace", "pod", "mode", "outcome", "node", "clust
 #: These are left out, in this order, if long names leave no room for them.
 _OPTIONAL_COLUMNS = ("p50_ms", "disk", "network", "memory", "cpu", "low", "high", "status", "mode")
 _PAIRS_LEGEND = (
-    "slowdown: extra latency of the victim while the aggressor is busy on its node.\nlow, high: its 90 % interval."
+    "slowdown: extra latency of the victim while the culprit is busy on its node.\nlow, high: its 90 % interval."
 )
 _P95_LEGEND = "slowdown_p95: the slowdown of the victim's 95th percentile of latency."
 #: Legend lines for values of signal, status and verdict. They are printed if these occur.
@@ -157,7 +157,9 @@ def findings(
 def interference(
     context: typer.Context,
     victim: Annotated[str | None, typer.Argument(help="only this victim, the workload that is slowed down")] = None,
-    aggressor: Annotated[str | None, typer.Argument(help="only this aggressor, the workload that causes it")] = None,
+    aggressor: Annotated[
+        str | None, typer.Argument(metavar="[CULPRIT]", help="only this culprit, the workload that causes it")
+    ] = None,
     show_all: Annotated[bool, typer.Option("--all", help="also list the pairs in which nothing was found")] = False,
     verdict: Annotated[Verdict | None, typer.Option(help="only pairs with this verdict")] = None,
     status: Annotated[PairStatus | None, typer.Option(help="only pairs with this status")] = None,
@@ -176,10 +178,10 @@ def interference(
     beginning with the observed ones.
 
     A slowdown of +25 % (0.25 in JSON, YAML and CSV) means that the victim takes 25 % longer while one activation of
-    the aggressor runs on the same node. If the aggressor is not a function, it refers to one pod at the 90th
+    the culprit runs on the same node. If the culprit is not a function, it refers to one pod at the 90th
     percentile of its usage. A name may omit the kind if it is unique: shop/web stands for shop/deployment/web.
 
-    With both VICTIM and AGGRESSOR, the command explains the estimate for that pair, except in CSV format.
+    With both VICTIM and CULPRIT, the command explains the estimate for that pair, except in CSV format.
     """
     thresholds = {
         "verdict": verdict,
@@ -214,7 +216,10 @@ def _print_pairs(pairs: "pa.Table", snapshot: "Snapshot", wide: bool) -> None:
         usual = {"verdict": Verdict.FOUND, "status": PairStatus.OBSERVED, "signal": Signal.LATENCY}
         obvious = [column for column, value in usual.items() if all(row[column] == value for row in rows)]
         columns = [column for column in _PAIR_COLUMNS if column not in obvious]
-        _print_compact(columns, _shorten(rows, snapshot, "victim", "aggressor"), "interference", snapshot.clusters)
+        role = "culprit" if "verdict" in obvious else "neighbour"  # Only the verdict "found" accuses it.
+        columns[columns.index("aggressor")] = role
+        named = [row | {role: row["aggressor"]} for row in _shorten(rows, snapshot, "victim", "aggressor")]
+        _print_compact(columns, named, "interference", snapshot.clusters)
     if not rows:
         return
     values = {row[column] for row in rows for column in ("signal", "status", "verdict")}

@@ -110,7 +110,7 @@ def print_pairs(result: DemoResult, *, verbose: bool) -> None:
         "The strongest pairs and a harmless one:" if verbose else "",
         (
             "victim",
-            "aggressor",
+            "neighbour",
             "estimated slowdown",
             "90 % interval",
             "measured directly",

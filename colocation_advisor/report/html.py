@@ -74,11 +74,11 @@ _MAX_UNBROKEN: Final = 40
 _MIN_LOST_S: Final = 1e-4
 _MAX_NAMES_IN_CARD: Final = 8
 ESTIMATE_HELP: Final = (
-    "A model estimates how much slower the victim is while one pod of the aggressor is at its busiest. The measured"
-    " harm differs, because the aggressor is not always that busy."
+    "A model estimates how much slower the victim is while one pod of the culprit is at its busiest. The measured"
+    " harm differs, because the culprit is not always that busy."
 )
 _NO_DELAY_HELP: Final = (
-    "The aggressor slows the victim down in the whole history, but no delay in this period was attributed to it."
+    "The culprit slows the victim down in the whole history, but no delay in this period was attributed to it."
 )
 
 
@@ -190,7 +190,7 @@ def render_card(
     elif finding.request_s == 0 and not finding.harm.has_loss:
         card.append(element("p", "quiet", _NO_DELAY_HELP))
     if (shares := wording.format_slow_requests(finding)) != "-":
-        text = f"Share of slow requests at quiet times and next to the busy aggressor: {shares}."
+        text = f"Share of slow requests at quiet times and next to the busy culprit: {shares}."
         card.append(element("p", "quiet", f"{text} {wording.SLOW_REQUESTS_HELP}"))
     if finding.slowdown is None:  # Its incidents have the plots.
         return card
@@ -212,7 +212,7 @@ def _split_losses(losses: Mapping[str, LostTime], label: Label) -> tuple[list[_B
         for aggressor, cost in lost.aggressors.items():
             by_aggressor[aggressor] += cost
     crowding = ("crowding", sum(lost.crowding_s_per_day for lost in losses.values()), True)
-    causes = [*_list_largest(by_aggressor, label, "other aggressor"), crowding]
+    causes = [*_list_largest(by_aggressor, label, "other culprit"), crowding]
     victims = _list_largest(by_victim, label, "other victim")
     return causes, victims
 

@@ -50,7 +50,7 @@ def render_map(
     text = "The wider a pod, the more it used."
     if node_map.total > len(nodes):
         text += f" These are the worst {len(nodes)} of {node_map.total:,} nodes."
-    roles = [element("span", f"pod {role}", role) for role in ("aggressor", "victim", "other")]
+    roles = [element("span", f"pod {role}", role) for role in ("culprit", "victim", "other")]
     return element("div", "", element("p", "pods quiet", *roles, text), cards)
 
 
@@ -98,7 +98,7 @@ def _draw_pods(
 def _list_workloads(loads: Mapping[SharedResource, NodeLoad], names: Mapping[str, str], link: Link) -> Element:
     roles = {pod.workload: pod.role for load in loads.values() for pod in load.pods}
     roles.pop(OTHER_PODS, None)
-    workloads = sorted(roles, key=lambda name: ("aggressor", "victim", "").index(roles[name]))
+    workloads = sorted(roles, key=lambda name: ("culprit", "victim", "").index(roles[name]))
     line = element("p", "pods")
     for name in workloads[:_MAX_PODS]:
         line.append(element("span", f"pod {roles[name]}", link(names[name], "workload", name), title=roles[name]))

@@ -47,11 +47,11 @@ _EDITS_PER_FIX: Final = 2
 _MIN_SHARE: Final = 0.01
 
 _COLUMN_HELP: Final = (
-    '"If fully busy" estimates how much the victim\'s mean latency rises while the aggressor is at its busiest'
+    '"If fully busy" estimates how much the victim\'s mean latency rises while the culprit is at its busiest'
     ' (≥ means at least). "Total delay" adds up the extra time of all requests in the period.'
 )
 _TAIL_HELP: Final = (
-    f'"Slow requests" gives their share at quiet times and next to the aggressor. {wording.SLOW_REQUESTS_HELP}'
+    f'"Slow requests" gives their share at quiet times and next to the culprit. {wording.SLOW_REQUESTS_HELP}'
 )
 _WAIT_HELP: Final = (
     '"waits +1.5 s per CPU second" means that the victim waits 1.5 s longer for each second in which it runs.'
@@ -370,7 +370,7 @@ def _outline_evidence(findings: Findings, names: Names, limit: int) -> Section |
 def _format_pair(finding: NoisyNeighbour, names: Names, has_tail: bool) -> Iterator[tuple[str, str]]:
     yield "#No.", str(finding.rank)
     yield "Victim", names[finding.victim]
-    yield "Aggressor", names[finding.aggressor]
+    yield "Culprit", names[finding.aggressor]
     yield "#If fully busy", describe_size(finding)
     yield "#90 % interval", wording.format_interval(finding)
     if has_tail:

@@ -159,7 +159,7 @@ def _quote_plan(planned: Findings | None, victim: str, aggressor: str) -> dict[s
 
 def _clusters_with_pair(snapshot: Snapshot, victim: str, aggressor: str, cluster: str | None) -> list[str]:
     if aggressor.startswith(REGION_PREFIX):
-        raise BadInput(f"{aggressor!r}: a consistent region can only be a victim, not an aggressor")
+        raise BadInput(f"{aggressor!r}: a consistent region can only be a victim, not a culprit")
     names = names_by_cluster(snapshot)
     candidates = sorted(names) if cluster is None else [cluster]
     matching = [name for name in candidates if {victim, aggressor} <= names.get(name, set())]

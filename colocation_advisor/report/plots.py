@@ -72,8 +72,8 @@ def render_plot(
     draw_timeline = draw_timeline or _timeline_chart
     views = [("An excerpt over time", draw_timeline(plot, f"{description}, over time"))]
     if plot.levels:
-        title = f"Median by the aggressor's {usage}; half of the values are in the band"
-        views.insert(0, (title, _usage_chart(plot, marks, f"{description}, by the aggressor's {usage}")))
+        title = f"Median by the culprit's {usage}; half of the values are in the band"
+        views.insert(0, (title, _usage_chart(plot, marks, f"{description}, by the culprit's {usage}")))
     charts = (element("div", "", element("p", "quiet", title), chart) for title, chart in views)
     return element("figure", "plot", element("div", "charts", *charts), legend)
 

@@ -211,5 +211,5 @@ def describe_state(finding: Finding) -> str:
     if finding.obstacle:
         return f"{text}. {finding.obstacle}"
     if finding.state is FindingState.NOT_MEASURED:
-        return f"{text}. The victim's metrics are missing, or it never ran without the busy aggressor."
+        return f"{text}. The victim's metrics are missing, or it never ran without the busy culprit."
     return f"{text}."

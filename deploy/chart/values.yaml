@@ -145,7 +145,7 @@ prometheusRule:
   enabled: false
   # A slowdown alerts if it has added this fraction to the time of all requests of a service over 60 minutes.
   slowdownThreshold: 0.25
-  # Name aggressors and suspects in alerts. Set it to false if you send alerts to tenants who must not see each other.
+  # Name culprits and suspects in alerts. Set it to false if you send alerts to tenants who must not see each other.
   # With auto, it is true unless `aggregateViewerRole` gives teams access.
   nameAggressor: auto
 

@@ -84,7 +84,7 @@ def add_acceptances(
             until = max((annotation.dates[each] for each in ids if each in annotation.dates), default=None)
             acceptances.append(Acceptance(ids[0], subject.victim, subject.aggressor, subject.kind, until))
         elif annotation.dates:
-            problem = "no aggressor of another namespace is accepted without the permission to list namespaces"
+            problem = "no culprit of another namespace is accepted without the permission to list namespaces"
             annotations[subject.victim] = replace(annotation, problem=annotation.problem or problem)
     for victim, annotation in annotations.items():
         unknown = [

@@ -31,6 +31,8 @@ _STILL_THERE: Final = 1 / 4
 #: However large the slowdown was, it has returned if the latency is this many times as high as after the fix.
 _RELAPSE_FACTOR: Final = 1.5
 _UNCHANGED: Final = "No change to requests, limits or placement was seen."
+#: The word that users read for each role in the names of `Circumstances.settings`.
+ROLE_NAMES: Final = {"victim": "victim", "aggressor": "culprit"}
 
 
 class Load(Enum):
@@ -168,7 +170,7 @@ def write_receipt(
     if remaining is not None:
         sentences.append(_describe_remaining(remaining, interval))
     if before.aggressor_cores and after.aggressor_cores:
-        sentences.append(f"The busy aggressor: {before.aggressor_cores:.2f} → {after.aggressor_cores:.2f} cores.")
+        sentences.append(f"The busy culprit: {before.aggressor_cores:.2f} → {after.aggressor_cores:.2f} cores.")
     return Receipt(at, before, after, " ".join(sentences), remaining, interval)
 
 
@@ -198,4 +200,4 @@ def describe_settings(before: Mapping[str, float], after: Mapping[str, float]) -
             role, *_, setting = name.split("_")
             resource, format_amount = ("memory", format_mebibytes) if "memory" in name else ("CPU", format_cores)
             change = " → ".join(format_amount(amount) if amount else "none" for amount in (old, new))
-            yield f"The {role}'s {resource} {setting}: {change}."
+            yield f"The {ROLE_NAMES[role]}'s {resource} {setting}: {change}."

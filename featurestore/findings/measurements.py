@@ -733,7 +733,7 @@ def _diagnose(finding: NoisyNeighbour, rows: pd.DataFrame, aggressor: pd.DataFra
     exposed = rows[read_column(rows, "exposure") >= EXPOSED]
     nodes = sorted(exposed["node"].unique())
     if finding.resource in ("network", "disk"):
-        evidence = f"it follows the aggressor's {finding.resource} usage"
+        evidence = f"it follows the culprit's {finding.resource} usage"
         io_waits = [_median(part, "io_pressure") for part in (exposed, _select_quiet(rows))]
         if finding.resource == "disk" and io_waits[0] > io_waits[1]:
             evidence += ", and waits for I/O {} of the time instead of {}".format(*map(format_share, io_waits))

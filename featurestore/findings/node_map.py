@@ -22,7 +22,7 @@ from featurestore.store.timelines import IS_VISIBLE, OTHERS, USAGE_COLUMNS, Usag
 from pipeline.records import Period
 from pipeline.workload_names import FOREIGN_WORKLOAD
 
-Role = Literal["aggressor", "victim", ""]
+Role = Literal["culprit", "victim", ""]
 
 _WINDOWS: Final = f'windows WHERE cluster = $cluster AND "time" >= $since AND "time" < $until AND {IS_VISIBLE}'
 _RESIDENTS: Final = f"SELECT workload, list(node) FROM (SELECT DISTINCT workload, node FROM {_WINDOWS}) GROUP BY ALL"
@@ -219,6 +219,6 @@ def _assign_roles(findings: Sequence[Finding]) -> dict[str, Role]:
     roles: dict[str, Role] = {}
     for finding in findings:
         if isinstance(finding, NoisyNeighbour):
-            roles.setdefault(finding.aggressor, "aggressor")
+            roles.setdefault(finding.aggressor, "culprit")
         roles.setdefault(finding.victim, "victim")
     return roles

@@ -72,7 +72,7 @@ MIN_REMOTE_SLOWDOWN: Final = 0.05
 
 NO_CALLS_NOTE: Final = (
     "Without metrics of calls, the advisor cannot see which workloads call each other. Before you separate two"
-    " workloads, check whether the victim calls the aggressor: it may be slow only because it waits for the answers."
+    " workloads, check whether the victim calls the culprit: it may be slow only because it waits for the answers."
 )
 
 RESOURCE_NAMES: Final = {"cpu": "CPU", "network": "network", "disk": "disk"}

@@ -118,7 +118,7 @@ class _Wording(NamedTuple):
 
 _WORDING: Final = {
     Cause.NEIGHBOUR: _Wording(
-        inactive="The aggressor has not been busy",
+        inactive="The culprit has not been busy",
         spared_by_chance="Since the earlier scan, they have hardly met, but no rule is known to keep them apart.",
         continues="They still share a node",
         ended="They run apart",
@@ -215,7 +215,7 @@ def describe_finished_job(
     has_ended = (is_finished and is_one_off) or lives["max"].max() + gap < history.last_time
     ran_before = first_seen is not None and first_seen + gap < lives["min"].min()
     if is_one_run and has_ended and not ran_before:
-        return f"The aggressor is a {kind} that has finished, and no other run of it is known."
+        return f"The culprit is a {kind} that has finished, and no other run of it is known."
     return ""
 
 

@@ -63,7 +63,7 @@ def explain_preferred_only(rule: str, request: Request, has_terms: bool, has_req
     if request.constraints.strict:
         cause = (
             "no pair was confidently observed in the latency of two functions on all node types, with a victim of "
-            "goal Performance and importance High, and with a node that remains for the aggressor"
+            "goal Performance and importance High, and with a node that remains for the culprit"
         )
     else:
         cause = "no workflow gives the function goal Performance and importance High"

@@ -69,7 +69,7 @@ REMEDIES: Final[Mapping[Cause, Sequence[Remedy]]] = {
         Remedy(raise_memory_limit.propose_for_rereading, "Memory limit not raised", 1.0, "aggressor"),
         Remedy(reserve.propose, "Memory not requested", 1.0, "aggressor"),
         Remedy(move_victims.propose, "Victim not moved", 0.9),
-        Remedy(move_aggressor.propose, "Aggressor not moved", 0.9, "aggressor"),
+        Remedy(move_aggressor.propose, "Culprit not moved", 0.9, "aggressor"),
         Remedy(raise_request.propose, "CPU request not raised", 0.8),
         Remedy(reserve.propose_storage, "Storage not requested", 0.8, "aggressor"),
         Remedy(honest_requests.propose, "Requests not set to the usage", 0.7, "aggressor"),

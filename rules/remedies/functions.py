@@ -35,7 +35,7 @@ _RESIZE_NOTE: Final = (
     "The update replaces the action's warm pods. Put the size into the action's manifest too, or the next deployment"
     " reverts it."
 )
-_GAIN_NOTE: Final = "The gain assumes that a node without the aggressor has room."
+_GAIN_NOTE: Final = "The gain assumes that a node without the culprit has room."
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,5 +198,5 @@ def _describe_effect(findings: Sequence[NoisyNeighbour]) -> str:
         return f"spread the new pods of {victims} over the nodes"
     aggressors = join_names(finding.aggressor for finding in findings)
     if len(list_victims(findings)) > 1:
-        return f"keep the new pods of {victims} away from their aggressors ({aggressors})"
+        return f"keep the new pods of {victims} away from their culprits ({aggressors})"
     return f"keep the new pods of {victims} away from {aggressors}"

@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from featurestore.findings.fixes import ROLE_NAMES
 from featurestore.records.finding_parts import ChangeKind, KnownChange
 from featurestore.records.findings import (
     CpuLimit,
@@ -64,7 +65,7 @@ def is_kept_apart(state: PlanState, victim: str, aggressor: str) -> bool | None:
 
 def describe_removal(state: PlanState, finding: Finding) -> str:
     """Say so if a finding's victim, aggressor or node has been deleted."""
-    for role, workload in (("victim", finding.subject.victim), ("aggressor", finding.subject.aggressor)):
+    for role, workload in (("victim", finding.subject.victim), ("culprit", finding.subject.aggressor)):
         if state.cluster.is_deleted(workload):
             return f"The {role} has been deleted."
     nodes = {node.name for node in state.cluster.state.nodes}
@@ -120,14 +121,15 @@ def _find_remedy(state: PlanState, finding: Finding, measured: KnownChange | Non
         return replace(separation("A scheduling rule keeps the two apart.", at), revision=revision)
     if _has_better_weights(state, finding):
         requests = [format_cores(state.request_of(name)) for name in (finding.victim, finding.aggressor)]
-        return new_settings("The victim now requests {} CPU, and the aggressor {}.".format(*requests))
+        return new_settings("The victim now requests {} CPU, and the culprit {}.".format(*requests))
     if finding.worst and has_room_for_cache(state, finding.worst):
         return new_settings("The culprit's memory limit has been raised or removed.")
     if setting := find_lower_parallelism(state, finding):
-        return new_settings(f"The aggressor now has {setting}.")
+        return new_settings(f"The culprit now has {setting}.")
     settings = measured.settings if measured else {}
     if reserved := _list_new_reservations(state, finding, settings):
-        sentences = [f"The {role} now requests {format_quantity(amount)}." for role, amount in reserved.items()]
+        amounts = {ROLE_NAMES[role]: format_quantity(amount) for role, amount in reserved.items()}
+        sentences = [f"The {name} now requests {amount}." for name, amount in amounts.items()]
         return new_settings(" ".join(sentences), keeps_apart="aggressor" in reserved)
     if 0 < settings.get("aggressor_memory_limit", 0.0) < (finding.harmful_load or 0.0):
         return new_settings("")

@@ -414,7 +414,7 @@ def test_grafana_shows_every_panel_with_units_and_words(
     assert {title for title, panel in shown.items() if not panel.lines} == {"Scheduled jobs", "Who makes whom wait"}
     for title, panel in shown.items():
         assert not re.search("without a unit|not sorted|cluster is column", panel.remarks), title
-    assert shown["Who slows whom"].lines[0].startswith("cluster | victim | aggressor | lost in the last day")
+    assert shown["Who slows whom"].lines[0].startswith("cluster | victim | culprit | lost in the last day")
     assert "_" not in "".join(shown["What was checked"].lines + shown["Other causes"].lines)
     assert "1cpu-" in shown["Nodes by type and state"].lines[1]
     reports = [httpx.get(f"{demo.url}/v1/findings?cluster={name}").json() for name in CLUSTERS]
@@ -465,7 +465,7 @@ def test_two_replicas_do_not_double_the_time_lost(scraped: PanelChecker, demo: D
 def test_renaming_a_metric_in_a_dashboard_empties_its_panel(scraped: PanelChecker) -> None:
     metric = "colocation_pair_slowdown_ratio"
     renamed = json.loads(json.dumps(DOCUMENTS["findings"]).replace(metric, f"{metric}_renamed"))
-    assert "Victim by aggressor" in set(scraped.empty(renamed))
+    assert "Victim by culprit" in set(scraped.empty(renamed))
 
 
 def test_every_rule_expression_is_valid(scraped: PanelChecker, repository: Path) -> None:

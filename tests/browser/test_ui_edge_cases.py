@@ -139,7 +139,7 @@ def test_the_map_of_1000_nodes_is_small_and_begins_with_the_worst(chromium: Brow
         page = tab.page
         card = page.locator(".map .panel").first
         expect(card).to_contain_text("worstCPU 50 cores of 64 cores at 2026-03-01 12:58 CET")
-        assert card.locator(".pods :is(.aggressor, .victim)").all_inner_texts() == ["batch/encode", "shop/web"]
+        assert card.locator(".pods :is(.culprit, .victim)").all_inner_texts() == ["batch/encode", "shop/web"]
         assert "of 1,000 nodes" in page.inner_text("main")
         assert len(page.content().encode()) <= 1_000_000
         card.get_by_role("link", name="shop/web").click()

@@ -73,7 +73,7 @@ def test_dashboard_queries_only_exported_metrics(name: str) -> None:
 
 
 def test_renamed_metric_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    [heat_map] = [panel for panel in panels(BUILT["findings.json"]) if panel["title"] == "Victim by aggressor"]
+    [heat_map] = [panel for panel in panels(BUILT["findings.json"]) if panel["title"] == "Victim by culprit"]
     monkeypatch.setattr(
         model, "_PAIR_GAUGES", tuple((column, f"{name}s", text) for column, name, text in model._PAIR_GAUGES)
     )
@@ -95,11 +95,11 @@ def test_the_problems_come_first_and_the_findings_are_ranked_by_cost_and_linked(
     linked = {
         each["matcher"]["options"] for each in table["fieldConfig"]["overrides"] if "/ui/workload?" in str(each)
     }
-    assert linked == {"victim", "aggressor"}
+    assert linked == {"victim", "culprit"}
 
 
 def test_heat_map_and_state_timeline() -> None:
-    [matrix] = [panel for panel in panels(BUILT["findings.json"]) if panel["title"] == "Victim by aggressor"]
+    [matrix] = [panel for panel in panels(BUILT["findings.json"]) if panel["title"] == "Victim by culprit"]
     [grouped] = [item["options"] for item in matrix["transformations"] if item["id"] == "groupingToMatrix"]
     assert (grouped["rowField"], grouped["columnField"]) == ("victim", "aggressor")
     [timeline] = [panel for panel in panels(BUILT["requirements.json"]) if panel["type"] == "state-timeline"]

@@ -54,7 +54,7 @@ EXAMPLES = (
         "List the pairs that very probably interfere, strongest first",
         "curl '{}/v1/interference?verdict=found&min_slowdown=0.1&limit=20'",
     ),
-    ("List the aggressors of one function as CSV", "curl '{}/v1/interference?victim=guest/resize&format=csv'"),
+    ("List the culprits of one function as CSV", "curl '{}/v1/interference?victim=guest/resize&format=csv'"),
     ("Explain the estimate for one pair", "curl '{}/v1/evidence?victim=guest/resize&aggressor=guest/train'"),
 )
 _BASE_URL = "http://localhost:8080"

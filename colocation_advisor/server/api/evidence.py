@@ -21,7 +21,7 @@ Explain = Callable[[Snapshot, str, str, str | None, str | None], Sequence[Mappin
 
 _PARAMETERS: Final = {
     "victim": "Name of the victim (required)",
-    "aggressor": "Name of the aggressor (required)",
+    "aggressor": "Name of the culprit (required)",
     "cluster": "Only this cluster",
     "node_type": "Use the estimate for this node type, if there is a separate one",
 }

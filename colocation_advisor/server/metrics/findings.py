@@ -41,13 +41,13 @@ _SUMS: Final = (
         "request_s",
         _BY_AGGRESSOR,
         "colocation_aggressor_time_lost_seconds",
-        "Request time that an aggressor cost one namespace in the last day",
+        "Request time that a culprit cost one namespace in the last day",
     ),
     (
         "request_s",
         _BY_VICTIM,
         "colocation_victim_time_lost_seconds",
-        "Request time that a victim lost to its aggressors in the last day",
+        "Request time that a victim lost to its culprits in the last day",
     ),
 )
 

@@ -217,7 +217,7 @@ def render_excerpt(plot: PairPlot, description: str) -> Element:
     ]
     charts = element("div", "excerpt", _draw(description, times, lines, _choose_unit(plot.signal, lines), height=150))
     if any(series.usage):
-        usage = _Line("The aggressor's usage", "--usage", align(series.usage), "band")
+        usage = _Line("The culprit's usage", "--usage", align(series.usage), "band")
         charts.append(_draw(usage.label, times, [usage], _USAGE_UNITS.get(plot.resource, ("", 1)), height=120))
     return charts
 

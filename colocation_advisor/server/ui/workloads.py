@@ -67,7 +67,7 @@ def render_workloads(context: Context) -> Content:
     """List the profiles, beginning with the noisy and sensitive workloads that lose or cost the most time."""
     suffered = group_pairs("victim", context.findings.supported)
     caused = group_pairs("aggressor", context.findings.supported)
-    roles = {"aggressor": caused, "victim": suffered}
+    roles = {"culprit": caused, "victim": suffered}
     largest_s = max(map(measure_loss, [*suffered.values(), *caused.values()]), default=0.0)
     profiles = {row["workload"]: row for row in context.rows("workload_summaries")}
     has_classes = any(row["interference_class"] != InterferenceClass.UNKNOWN for row in profiles.values())

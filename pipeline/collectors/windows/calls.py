@@ -78,7 +78,7 @@ _END_LABELS: Final = {
 _BOUNDED_NOTE: Final = "Some workloads call very many addresses. Only those that took the most time were kept."
 _ONE_SIDED_NOTE: Final = (
     "Some calls between namespaces are reported by only one side. Among these workloads, a busy callee can look like"
-    " an aggressor."
+    " a culprit."
 )
 
 

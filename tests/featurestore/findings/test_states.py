@@ -123,9 +123,9 @@ def test_a_relapse_begins_a_new_episode():
         (
             "HH.rrr",
             "The victim's CPU request: 100m → 1. Latency: 20 → 10 ms. A slowdown of less than 5 % remains."
-            " The busy aggressor: 3.00 → 2.50 cores.",
+            " The busy culprit: 3.00 → 2.50 cores.",
         ),
-        ("HHeee", "The two no longer share a node. Latency: 20 → 12 ms. The busy aggressor: 3.00 → 3.00 cores."),
+        ("HHeee", "The two no longer share a node. Latency: 20 → 12 ms. The busy culprit: 3.00 → 3.00 cores."),
     ],
 )
 def test_receipt(story, description):
