@@ -88,4 +88,4 @@ def test_kustomize_adds_the_terms_and_keeps_those_of_the_manifest(tmp_path, caps
 def test_missing_selector_gives_no_patch_and_a_reason(tmp_path, capsys):
     patches, errors = write_patches(tmp_path, capsys, None)
     assert patches == ""
-    assert [HOG in line and "selector" in line for line in errors.splitlines()] == [True] * len(KINDS)
+    assert ["data/hog" in line and "selector" in line for line in errors.splitlines()] == [True] * len(KINDS)

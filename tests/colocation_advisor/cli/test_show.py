@@ -196,7 +196,7 @@ def test_table_fits_terminal_and_wide_adds_columns(config, capsys, monkeypatch, 
     file, _ = config
     assert headers(run_command(capsys, file, "interference", *options)) == [
         "victim",
-        "aggressor",
+        "culprit",
         "slowdown",
         "low",
         "high",
