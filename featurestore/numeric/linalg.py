@@ -1,14 +1,14 @@
 """Linear algebra for symmetric positive definite matrices that may be nearly singular."""
 
 from contextlib import AbstractContextManager
-from functools import cache
+from functools import cache, cached_property
 from typing import cast
 
 import numpy as np
 from scipy import linalg
 from threadpoolctl import ThreadpoolController
 
-from featurestore.array_types import Floats
+from featurestore.array_types import Floats, Mask
 
 #: Ridges to try in order, as fractions of the diagonal.
 _RIDGES = (1e-11, 1e-8, 1e-5, 1e-2)
@@ -61,13 +61,15 @@ class Cholesky:
 
     def inverse(self) -> Floats:
         """Return the inverse matrix, shape (p, p)."""
-        factor = _invert_triangle(self.lower)
-        return factor.T @ factor
+        return self._inverse_factor.T @ self._inverse_factor
+
+    def inverse_columns(self, columns: Mask) -> Floats:
+        """Return the k columns of the inverse matrix that a mask selects, shape (p, k)."""
+        return self._inverse_factor.T @ self._inverse_factor[:, columns]
 
     def inverse_diagonal(self) -> Floats:
         """Return the diagonal of the inverse matrix, shape (p,)."""
-        factor = _invert_triangle(self.lower)
-        diagonal: Floats = np.einsum("ij,ij->j", factor, factor)
+        diagonal: Floats = np.einsum("ij,ij->j", self._inverse_factor, self._inverse_factor)
         return diagonal
 
     def inverse_quadratic_form(self, columns: Floats) -> Floats:
@@ -83,6 +85,10 @@ class Cholesky:
         """
         trailing = self.lower[first:, first:]
         return trailing @ trailing.T
+
+    @cached_property
+    def _inverse_factor(self) -> Floats:
+        return _invert_triangle(self.lower)
 
 
 def _invert_triangle(lower: Floats) -> Floats:

@@ -190,9 +190,12 @@ def classify_pairs(
     # The calibration is applied to the prior, so that the probability and the interval stay consistent.
     pair_prior = mixture.rescale_prior(prior_probabilities(pairs, prior))
     if calibration is not None and (calibration.intercept, calibration.slope) != (0.0, 1.0):
-        uncalibrated = summarize_posterior(mixture, estimate, error, pair_prior, options.interval)[0]
+        rows = np.flatnonzero(has_enough_data)
+        uncalibrated, *_ = summarize_posterior(
+            mixture, estimate[rows], error[rows], pair_prior[rows], options.interval
+        )
         shift = special.logit(calibration.apply(uncalibrated)) - clipped_logit(uncalibrated)
-        pair_prior = np.where(has_enough_data, special.expit(clipped_logit(pair_prior) + shift), pair_prior)
+        pair_prior[rows] = special.expit(clipped_logit(pair_prior[rows]) + shift)
     unseen_prior = special.expit(special.logit(pair_prior) + _UNSEEN_LOG_ODDS_BIAS)
     pair_prior = np.where(has_enough_data, np.minimum(pair_prior, _MAX_OBSERVED_PRIOR), unseen_prior)
     tail, cautious_tail = _weigh_tail_effects(posterior.corrected_fits, pairs)

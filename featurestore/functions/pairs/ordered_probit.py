@@ -93,6 +93,9 @@ def fit_ordered_probit(
     """
     n_pairs, n_features = features.shape
     matrix = _SplitMatrix(features)
+    # A feature that no pair has, such as a rare function, keeps its prior. Half of the features can be such.
+    is_used = np.bincount(features.indices, minlength=n_features) > 0
+    used = np.ix_(is_used, is_used)
     prior_intercept = float(special.ndtri(share)) * _INITIAL_SD
     group_variance = prior_sd**2
     theta = np.zeros(n_features)
@@ -107,7 +110,9 @@ def fit_ordered_probit(
     for iteration in range(_ITERATIONS):
         if iteration:
             prior_precision = np.concatenate([[_INTERCEPT_PRECISION], 1.0 / group_variance[group]])
-            covariance = invert_positive_definite(matrix.gram(site_precision) + np.diag(prior_precision))
+            precision = matrix.gram(site_precision)[used] + np.diag(prior_precision[is_used])
+            covariance = np.diag(1.0 / prior_precision)
+            covariance[used] = invert_positive_definite(precision)
             shift = features.T @ site_shift
             shift[0] += _INTERCEPT_PRECISION * prior_intercept
             theta = covariance @ shift

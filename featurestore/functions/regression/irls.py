@@ -224,7 +224,7 @@ def constrained_step(cholesky: Cholesky, score: Floats, non_negative: Mask, froz
     while True:
         step = free_step
         if frozen.any():
-            covariance = cholesky.solve(np.eye(len(score))[:, frozen])
+            covariance = cholesky.inverse_columns(frozen)
             step = free_step - covariance @ Cholesky(covariance[frozen]).solve(free_step[frozen])
             step[frozen] = 0.0
         violated = non_negative & (step < 0)
