@@ -66,6 +66,16 @@ def test_three_victims_with_most_of_the_harm_are_enough() -> None:
     assert "Still exposed afterwards: shop/web3 and shop/web4." in action.notes
 
 
+def test_a_victim_counts_with_the_delay_of_its_callers() -> None:
+    findings = build_findings(MANY[:5], kind="other")
+    *bystanders, database = findings.findings
+    findings = replace(findings, findings=[*bystanders, replace(database, callers_cost_s_per_day=3000.0)])
+    pinned = workload(HOG, ["n1"], nodeSelector={"kubernetes.io/hostname": "n1"})
+    [action] = add_plan(findings, build_cluster(TWO, pinned, *(workload(name, ["n1"]) for name in MANY[:5]))).plan
+    assert action.restarts[0] == database.victim
+    assert action.gain_s_per_day == pytest.approx(3 * 1000 + 3000)
+
+
 def test_a_daemon_set_among_the_victims_does_not_keep_the_culprit_in_place() -> None:
     agent = "logs/daemonset/agent"
     cluster = build_cluster(TWO, workload(agent, TWO), *(workload(name, ["n1"]) for name in (HOG, *MANY[:2])))
