@@ -179,7 +179,7 @@ def test_workloads(open_page: OpenPage) -> None:
     assert open_page("workloads").read_table("Profiles") == [
         "Workload | Found as | Class | Delay from neighbours | Delay caused | Main resource | CPU | Memory | Checked",
         "shop/web | victim | sensitive | 2.1 h | - | cpu | 250m | 64 MiB | yes",
-        "batch/backup | aggressor | unknown | - | 90 s | - | - | - | no latency signal",
+        "batch/backup | culprit | unknown | - | 90 s | - | - | - | no latency signal",
         "shop/idle | - | unknown | - | - | - | - | - | no latency signal",
     ]
 
