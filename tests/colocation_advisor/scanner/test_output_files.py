@@ -71,8 +71,9 @@ def test_a_restraint_is_written_outside_the_plan_and_the_other_patch_is_a_fallba
 
 def test_a_patch_names_the_earlier_step_that_it_includes(tmp_path: Path) -> None:
     cluster = build_cluster({"n1": "4", "n2": "4"}, workload(WEB, ["n1"]), workload(HOG, ["n1"]))
-    [action] = add_plan(build_findings(kind="other"), cluster).plan
-    planned = Findings(plan=[action, structs.replace(action, rank=2, requires=[1])])
+    planned = add_plan(build_findings(kind="other"), cluster)
+    [action] = planned.plan
+    planned = structs.replace(planned, plan=[action, structs.replace(action, rank=2, requires=[1])])
     first, last = map(read_header, write_patches(planned, tmp_path).files)
     assert "Change: pod anti-affinity: none → avoid batch/hog Restarts: shop/web Fallback: no" in first
     assert "Apply after" not in first

@@ -320,6 +320,17 @@ def test_a_culprit_on_a_disk_has_its_traffic_in_plain_bytes() -> None:
     assert incident.culprits[0].bytes_per_s == pytest.approx(124e6, rel=0.01)
 
 
+@pytest.mark.parametrize(("limit", "expected"), [(0.82 * GIB, 0.82 * GIB), (2 * GIB, None)])
+def test_a_culprit_that_rereads_its_files_has_its_memory_limit(limit: float, expected: float | None) -> None:
+    node, web, hog, _ = sketch()
+    hog.record = hog.record._replace(memory_limit=limit)
+    hog[P.READ_BYTES][BURST] = 120e6
+    hog[P.MAJOR_FAULTS][BURST] = 900
+    slow_down(web, P.IO_WAIT)
+    [incident] = find_incidents(node.build())
+    assert incident.culprits[0].rereading_limit == expected
+
+
 def test_small_swings_that_coincide_on_a_busy_node_are_crowding() -> None:
     node, web, _, _ = sketch()
     for number in range(3):
