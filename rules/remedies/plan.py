@@ -35,7 +35,7 @@ from rules.remedies.options import (
     rebalance,
     restrain,
 )
-from rules.remedies.prerequisites import Step, find_prerequisites
+from rules.remedies.prerequisites import Step, find_prerequisites, find_repeated_steps
 from rules.remedies.state import (
     Option,
     PlanState,
@@ -251,7 +251,10 @@ class _Plan:
         state = replace(self.state, unresolved=list(by_id.values()))
         taken = {action.id for action in (*self._actions, *self._postponed.values())}
         action = build_action(state, option, identify_action(option.kind, state.team + cause, taken))
-        required = find_prerequisites(self._initial, self._steps, option.draft) if action.changes else []
+        if action.changes:
+            required = find_prerequisites(self._initial, self._steps, option.draft)
+        else:
+            required = find_repeated_steps(self._steps, action.proposals)
         is_urgent = is_disruptive(state.unresolved[0]) and option.kind is not ActionKind.PLAN_AGAIN
         if action.is_fix or is_urgent:
             self._actions.append(structs.replace(action, requires=required))

@@ -4,6 +4,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from featurestore.records.finding_parts import Change
 from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.safety import check_safety
 from rules.remedies.state import Blocked, Draft, PlanState
@@ -30,6 +31,16 @@ def find_prerequisites(initial: PlanState, earlier: Sequence[Step], draft: Draft
         if len(steps) == len(earlier) or _is_safe(initial, [*(step.draft for step in steps), draft]):
             return [step.rank for step in steps]
     return [step.rank for step in earlier]
+
+
+def find_repeated_steps(earlier: Sequence[Step], proposals: Sequence[Change]) -> list[int]:
+    """Return the ranks of the steps that resize the same workloads. A proposed limit repeats their requests."""
+    resized = {change.target for change in proposals if change.pod_resources}
+    return [
+        step.rank
+        for step in earlier
+        if any(change.pod_resources and change.target in resized for change in step.draft.changes)
+    ]
 
 
 def _select_steps(steps: Sequence[Step], workloads: Collection[str]) -> list[Step]:
