@@ -58,6 +58,16 @@ def test_three_victims_with_most_of_the_harm_are_enough() -> None:
     assert "Still exposed afterwards: shop/web3 and shop/web4." in action.notes
 
 
+def test_a_victim_counts_with_the_delay_of_its_callers() -> None:
+    findings = build_findings(MANY[:5], kind="other")
+    *bystanders, database = findings.findings
+    findings = replace(findings, findings=[*bystanders, replace(database, callers_cost_s_per_day=3000.0)])
+    pinned = workload(HOG, ["n1"], nodeSelector={"kubernetes.io/hostname": "n1"})
+    [action] = add_plan(findings, build_cluster(TWO, pinned, *(workload(name, ["n1"]) for name in MANY[:5]))).plan
+    assert action.restarts[0] == database.victim
+    assert action.gain_s_per_day == pytest.approx(3 * 1000 + 3000)
+
+
 def test_a_daemon_set_among_the_victims_does_not_keep_the_culprit_in_place() -> None:
     agent = "logs/daemonset/agent"
     cluster = build_cluster(TWO, workload(agent, TWO), *(workload(name, ["n1"]) for name in (HOG, *MANY[:2])))
@@ -90,6 +100,14 @@ def test_a_limit_gains_only_the_time_for_which_it_throttles(request_: str, limit
     [action] = plan_without_restarts(find_hog(cores=0.9, others=0.2), hog, cores="1")
     assert action.title.endswith(f"CPU limit of {limit}.")
     assert action.gain_share == pytest.approx(gain, abs=0.01)
+
+
+def test_a_culprit_is_held_to_its_request_where_the_other_pods_leave_no_room() -> None:
+    hog = edited(workload(HOG, ["n1"], container(request="500m")), strategy={"type": "Recreate"})
+    [action] = plan_without_restarts(find(cores=5, others=15), hog)
+    assert action.title.endswith("CPU limit of 500m.")
+    assert action.gain_share == pytest.approx(0.9)
+    assert "10 times as long" in action.cost
 
 
 @pytest.mark.parametrize(
