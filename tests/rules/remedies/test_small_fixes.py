@@ -104,7 +104,7 @@ def test_a_limit_gains_only_the_time_for_which_it_throttles(request_: str, limit
 
 def test_a_culprit_is_held_to_its_request_where_the_other_pods_leave_no_room() -> None:
     hog = edited(workload(HOG, ["n1"], container(request="500m")), strategy={"type": "Recreate"})
-    [action] = plan_without_restarts(find(cores=5, others=15), hog)
+    [action] = plan_without_restarts(find_hog(cores=5, others=15), hog)
     assert action.title.endswith("CPU limit of 500m.")
     assert action.gain_share == pytest.approx(0.9)
     assert "10 times as long" in action.cost
