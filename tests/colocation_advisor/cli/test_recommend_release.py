@@ -104,7 +104,7 @@ def test_without_prometheus_only_the_fit_is_known(connection, tmp_path, capsys):
     assert [main([*command, "-v", "--fail-on", answer]) for answer in ("risky", "unknown")] == [0, 1]
     assert "hunter2" not in str(capsys.readouterr())
     assert main([*command, "-f", write("db.yaml", "shop/statefulset/db", "2"), "-o", "markdown"]) == 1
-    assert "| shop/statefulset/db | no | no |" in capsys.readouterr().out
+    assert "| shop/db | no | no |" in capsys.readouterr().out
     assert not list(tmp_path.glob("*.duckdb"))
 
 

@@ -57,8 +57,8 @@ def demo_run() -> DemoRun:
         patch.setattr(service_scan, "scan_recording", remember(service_scan.scan_recording))
         patch.setattr(run, "run_pipeline", remember(run.run_pipeline))
         assert main(["demo"]) == 0
-    *scans, result = results
-    return DemoRun(stdout.getvalue(), scans, result)
+    before, result, after = results
+    return DemoRun(stdout.getvalue(), [before, after], result)
 
 
 @pytest.fixture(scope="module")

@@ -239,7 +239,7 @@ def test_commands_find_the_noisy_neighbour_in_old_imported_windows(tmp_path, mon
     assert f" {short[1]} " in table
     assert max(map(len, table.splitlines())) <= 100
     assert "colocate import nodes" in " ".join(run("nodes").out.split())
-    assert f"{REPORT} was not checked" in run("interference", REPORT, CART).out
+    assert f"{short[1]} was not checked" in run("interference", REPORT, CART).out
 
     workloads = {row["workload"]: row for row in json.loads(run("workloads", "-o", "json").out)}
     assert {name: (row["assessed"], row["reason"]) for name, row in workloads.items()} == {
