@@ -1,6 +1,7 @@
 """One problem gets one small fix. The culprit uses 12 of 16 cores, and the other pods use 4."""
 
 import pytest
+from msgspec.structs import replace
 
 from featurestore.findings.problems.grouping import add_problems
 from featurestore.records.finding_parts import Action, Edit
