@@ -8,7 +8,7 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -72,15 +72,13 @@ def find_slow_revisions(
             if not _has_step(own, rollout):
                 continue
             nearby = mark_windows(windows.filter(np.abs(start_s - rollout.start_s) < reach_s), claims)
-            conditions = _describe_conditions(nearby, workload)
-            latencies_s = _compare_revisions(conditions, rollout)
-            if latencies_s is None:
+            comparison = _compare_revisions(_describe_conditions(nearby, workload), rollout)
+            if comparison is None:
                 continue
-            old_s, new_s = latencies_s
-            # Waiting for a backend takes no CPU time.
-            may_be_backend = not _measure_added_cpu_time(conditions, rollout) >= (new_s - old_s) / 2
+            old_s, new_s, needs_more_cpu = comparison
             others = _Others(nearby, rollouts_of, calls)
-            if may_be_backend and others.have_slowed(workload, rollout, math.log(new_s / old_s)):
+            # Waiting for a backend takes no CPU time.
+            if not needs_more_cpu and others.have_slowed(workload, rollout, math.log(new_s / old_s)):
                 continue
             end_s = _find_end(own[own["start_s"] < limit_s], rollout, rollouts, math.sqrt(old_s * new_s))
             start, end = (datetime.fromtimestamp(at, UTC) for at in (rollout.start_s, end_s))
@@ -147,8 +145,16 @@ def _describe_conditions(windows: pa.Table, workload: str) -> pd.DataFrame:
     return rows[rows[list(_CALIPERS)].abs().lt(np.inf).all(axis=1)]
 
 
-def _compare_revisions(rows: pd.DataFrame, rollout: Rollout) -> tuple[float, float] | None:
-    """Return the typical latency of both revisions under the same conditions, if the new one is clearly slower."""
+class _Comparison(NamedTuple):
+    """The typical latency of both revisions under the same conditions, and the result of `_needs_more_cpu`."""
+
+    old_s: float
+    new_s: float
+    needs_more_cpu: bool
+
+
+def _compare_revisions(rows: pd.DataFrame, rollout: Rollout) -> _Comparison | None:
+    """Return None unless the new revision is clearly slower, and stays slower or keeps needing more CPU time."""
     old, new = _split_revisions(rows, rollout)
     # A lower request loses CPU to the same neighbours, which only pressure metrics would show.
     if new["cpu_request_cores"].max() < old["cpu_request_cores"].min():
@@ -156,19 +162,21 @@ def _compare_revisions(rows: pd.DataFrame, rollout: Rollout) -> tuple[float, flo
     new = _match_windows(old, new)
     if min(part.groupby("start_s")["seconds"].max().sum() for part in (old, new)) < _MIN_COMPARED_S:
         return None
-    if not (_is_slower_on_most_nodes(old, new) and _stays_slower(new)):
+    if not _is_slower_on_most_nodes(old, new):
         return None
-    log_latency = new["log_latency"].median()
-    return math.exp(log_latency - new["rise"].median()), math.exp(log_latency)
+    new_s = math.exp(new["log_latency"].median())
+    old_s = new_s / math.exp(new["rise"].median())
+    needs_more_cpu = _needs_more_cpu(old, new, new_s - old_s)
+    return _Comparison(old_s, new_s, needs_more_cpu) if needs_more_cpu or _is_lasting(new) else None
 
 
-def _match_windows(old: pd.DataFrame, new: pd.DataFrame) -> pd.DataFrame:
-    """Return the new windows that have a match, with their `rise`."""
-    rises = [_measure_rise(old, on_node) for _, on_node in new.groupby("node")]
+def _match_windows(old: pd.DataFrame, new: pd.DataFrame, column: str = "log_latency") -> pd.DataFrame:
+    """Return the new windows that have a match, with the `rise` of a column."""
+    rises = [_measure_rise(old, on_node, column) for _, on_node in new.groupby("node")]
     return new.assign(rise=pd.concat(rises) if rises else np.nan).dropna(subset="rise")
 
 
-def _measure_rise(old: pd.DataFrame, new: pd.DataFrame) -> "pd.Series[float]":
+def _measure_rise(old: pd.DataFrame, new: pd.DataFrame, column: str) -> "pd.Series[float]":
     """Match one node's windows with old ones on the same node or else node type. Those without a match get NaN."""
     node, node_type = new[["node", "node_type"]].iloc[0]
     candidates = old[old["node"] == node]
@@ -177,8 +185,8 @@ def _measure_rise(old: pd.DataFrame, new: pd.DataFrame) -> "pd.Series[float]":
     known, wanted = (rows[list(_CALIPERS)].to_numpy(float) / list(_CALIPERS.values()) for rows in (candidates, new))
     # For a missing match, the tree returns the position after its last point.
     _, matches = KDTree(known).query(wanted, _MATCHES, p=np.inf, distance_upper_bound=1.0)
-    matched = np.append(candidates["log_latency"], np.nan)[matches]
-    return pd.Series(new["log_latency"].to_numpy() - np.median(matched, axis=1), new.index)
+    matched = np.append(candidates[column], np.nan)[matches]
+    return pd.Series(new[column].to_numpy() - np.median(matched, axis=1), new.index)
 
 
 def _is_slower_on_most_nodes(old: pd.DataFrame, new: pd.DataFrame) -> bool:
@@ -191,7 +199,7 @@ def _is_slower_on_most_nodes(old: pd.DataFrame, new: pd.DataFrame) -> bool:
     return bool(on_same_nodes.median() >= _MIN_RISE)
 
 
-def _stays_slower(new: pd.DataFrame) -> bool:
+def _is_lasting(new: pd.DataFrame) -> bool:
     """Return whether each third of the time shows the rise, and its trend would not end it within two hours."""
     by_time = new.groupby("start_s")["rise"].median()
     if len(by_time) < 3:
@@ -202,13 +210,14 @@ def _stays_slower(new: pd.DataFrame) -> bool:
     return bool(np.median(by_time) >= _MIN_RISE and min(first, middle, last) >= _CLEAR_RISE and not is_fading)
 
 
-def _measure_added_cpu_time(rows: pd.DataFrame, rollout: Rollout) -> float:
-    """Return the CPU seconds that a request of the new revision needs at least beyond one of the old, or NaN."""
-    old, new = _split_revisions(rows, rollout)
-    old_rate, new_rate = (math.exp(part["log_pod_rate"].median()) for part in (old, new))
-    # The usage may grow with the traffic, but need not fall with it.
-    expected_cores = old["cpu_cores"].quantile(0.9) * max(new_rate / old_rate, 1.0)
-    return float(new["cpu_cores"].median() - expected_cores) / new_rate
+def _needs_more_cpu(old: pd.DataFrame, new: pd.DataFrame, added_s: float) -> bool:
+    """Return whether the new revision lastingly spends at least half of a request's added time on the CPU."""
+    old, new = (rows.assign(log_cores=np.log(rows["cpu_cores"].where(rows["cpu_cores"] > 0))) for rows in (old, new))
+    new = _match_windows(old, new, "log_cores")
+    new["rise"] -= _CALIPERS["log_pod_rate"]  # A match can have that much less traffic.
+    added_cores = new["cpu_cores"] * (1 - np.exp(-new["rise"]))
+    added_cpu_s = added_cores / np.exp(new["log_pod_rate"])
+    return _is_lasting(new) and bool(added_cpu_s.median() >= added_s / 2)
 
 
 def _list_callers(workloads: Collection[str], calls: Collection[tuple[str, str]]) -> set[str]:

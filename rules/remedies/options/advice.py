@@ -91,6 +91,7 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
         return _advise_examination(state, worst, [each for each in findings if isinstance(each, NodeFinding)])
     if isinstance(worst, Dependency):
         return _advise_on_callee(state, worst, findings)
+    findings = [each for each in findings if not isinstance(each, Dependency)]  # Callers have nothing to change.
     if isinstance(worst, OwnLoad) and worst.origin:
         return _advise_balancing(state, worst)
     if isinstance(worst, OwnMemory):

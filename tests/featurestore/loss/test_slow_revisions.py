@@ -76,3 +76,14 @@ def test_other_slow_services_acquit_no_rollout_that_spends_its_delay_on_the_cpu(
     other = rows[rows["node"] == "c"].assign(workload="docs/statefulset/render", pod="render-0")
     rows.loc[rows["pod"].str.contains("5c6b7f9d88"), "cpu_cores"] += added_cores
     assert len(find_slow_revisions(convert_windows(pd.concat([rows, other], ignore_index=True))[0])) == n_blamed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("is_warm_up", "n_blamed"), [(True, 0), (False, 1)])
+def test_a_falling_latency_is_a_warm_up_only_if_the_cpu_time_falls_too(is_warm_up: bool, n_blamed: int) -> None:
+    rows = build_windows()
+    is_new = rows["pod"].str.contains("5c6b7f9d88")
+    remaining = (START + 6 * HOUR - rows["time"]) / HOUR
+    rows.loc[is_new, "latency_sum_s"] *= 0.7 + remaining
+    rows.loc[is_new, "cpu_cores"] += 0.4 * (0.2 + remaining if is_warm_up else 1.0)
+    assert len(find_slow_revisions(convert_windows(rows)[0])) == n_blamed
