@@ -68,11 +68,14 @@ def join_findings(findings: Findings, incidents: Iterable[Incident]) -> Findings
 
 
 def _join_origin(finding: OtherCause, by_id: Mapping[str, Finding], others: Sequence[Finding]) -> OtherCause:
-    if isinstance(finding, Dependency) and (
-        origin := by_id.get(finding.linked_id) or _find_slowdown(finding, others)
-    ):
-        return replace(finding, part_of=origin.problem_id, is_consequence=origin.is_consequence)
-    return finding
+    if not isinstance(finding, Dependency):
+        return finding
+    origin = by_id.get(finding.linked_id) or _find_slowdown(finding, others)
+    if origin is None:
+        return finding
+    if isinstance(origin, SlowRollout):  # The delay is more than the rollout was charged with, but has the same fix.
+        finding = replace(finding, linked_id=origin.id, origin_cause=origin.cause)
+    return replace(finding, part_of=origin.problem_id, is_consequence=origin.is_consequence)
 
 
 def _find_slowdown(finding: Dependency, others: Iterable[Finding]) -> Finding | None:

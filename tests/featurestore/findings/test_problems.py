@@ -6,8 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from featurestore.findings.problems.grouping import add_problems, join_findings
-from featurestore.records.finding_parts import Severity
+from featurestore.records.finding_parts import OriginState, Severity, SlowRevision
 from featurestore.records.findings import (
+    Dependency,
     Findings,
     NoisyNeighbour,
     OwnLoad,
@@ -15,6 +16,7 @@ from featurestore.records.findings import (
     SharedBackend,
     SharedCause,
     SlowReplica,
+    SlowRollout,
     UnknownCause,
     WorkOutsidePods,
 )
@@ -107,3 +109,14 @@ def test_a_consequence_does_not_raise_the_severity() -> None:
     crash = UnknownCause(node="n2", victim="db", periods=[(UNTIL, UNTIL)], severity=Severity.CRITICAL)
     [problem] = group(replace(PAIR, severity=Severity.WARNING), crash)
     assert (problem.severity, problem.consequences) == ("warning", [crash.id])
+
+
+def test_a_caller_that_waited_since_a_confirmed_rollout_is_linked_to_it() -> None:
+    [(start, end)] = during(3)
+    rollout = SlowRollout(victim=WEB, revisions=[SlowRevision(WEB, "5c6b7f9d88", start, end, 0.02, 0.04)])
+    front = "shop/deployment/front"
+    waiting = Dependency(
+        victim=front, path=[front, WEB], origin_id="", periods=during(3), origin_state=OriginState.ROLLED_OUT
+    )
+    _, joined = join_findings(Findings().with_causes([rollout, waiting]), []).other_causes
+    assert (joined.linked_id, joined.origin_cause, joined.problem_id) == (rollout.id, "rollout", rollout.problem_id)
