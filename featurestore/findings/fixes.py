@@ -25,7 +25,7 @@ from pipeline.formats import format_change, format_cores, format_duration_change
 #: In a fixed finding, at most this share of the slowdown remains.
 _FIXED: Final = 1 / 3
 #: In a fixed finding, surely less than this share remains.
-_SURELY_FIXED: Final = 1 / 2
+SURELY_FIXED: Final = 1 / 2
 #: In one that is still there, surely more than this share remains.
 _STILL_THERE: Final = 1 / 4
 #: However large the slowdown was, it has returned if the latency is this many times as high as after the fix.
@@ -101,7 +101,7 @@ def may_help(setting: str, old: float, values: Floats) -> Mask:
 
 def compare_slowdowns(slowdown: float, change: MeasuredValue, remaining: MeasuredValue) -> FixVerdict:
     """Test an earlier slowdown by the `change` in the log latency, and by the log of the slowdown that remains."""
-    half = math.log1p(_SURELY_FIXED * slowdown)
+    half = math.log1p(SURELY_FIXED * slowdown)
     has_fallen = change.value + change.margin < 0
     has_fallen_enough = math.log1p(slowdown) + change.value < half
     is_small = remaining.value < math.log1p(_FIXED * slowdown)
@@ -115,7 +115,7 @@ def compare_slowdowns(slowdown: float, change: MeasuredValue, remaining: Measure
 
 def find_relapse_limit(slowdown: float, residual: float = math.inf) -> float:
     """Return the largest slowdown that a fix of `slowdown` may leave, given the `residual` that it left so far."""
-    return min(_SURELY_FIXED * slowdown, _RELAPSE_FACTOR * (1 + max(residual, 0.0)) - 1)
+    return min(SURELY_FIXED * slowdown, _RELAPSE_FACTOR * (1 + max(residual, 0.0)) - 1)
 
 
 def read_residual(proof: Receipt) -> float:

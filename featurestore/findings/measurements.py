@@ -89,7 +89,8 @@ _MAX_THROTTLED: Final = 0.05
 _CLEAR_STALL: Final = 0.05
 #: A victim mainly runs more slowly if its CPU time leaves at most this share of the slowdown unexplained.
 _HARDLY_WAITS: Final = 1 / 3
-_USAGE_COLUMNS: Final = dict(zip(RESOURCE_NAMES, HEAVY_USAGE, strict=True))
+#: The column of a pod's usage of each resource through which it can slow others down.
+USAGE_COLUMNS: Final = dict(zip(RESOURCE_NAMES, HEAVY_USAGE, strict=True))
 _RECENT: Final = timedelta(minutes=15)
 _MAX_UNDERREQUESTED: Final = 8
 _MAX_NODE_NAMES: Final = 5
@@ -437,7 +438,7 @@ def _measure_run_time(working: pd.DataFrame, first_time: pd.Timestamp, last_time
 
 
 def _usage_column(finding: NoisyNeighbour) -> str:
-    return _USAGE_COLUMNS[finding.resource or "cpu"]
+    return USAGE_COLUMNS[finding.resource or "cpu"]
 
 
 def _find_busy_level(values: "pd.Series[float]") -> float | None:

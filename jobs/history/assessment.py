@@ -31,6 +31,7 @@ from featurestore.findings.memory_excess import MemoryExcess, find_memory_excess
 from featurestore.findings.problems.alerts import AlertOptions, update_alerts
 from featurestore.findings.problems.grouping import add_problems, join_findings, link_actions
 from featurestore.findings.ranking import Evidence, build_findings
+from featurestore.findings.relief import check_proof, measure_load_test
 from featurestore.findings.states import apply_consent, excuse_background, judge_state, keep_listed, keep_unsupported
 from featurestore.incidents.claims import list_claims, mark_windows
 from featurestore.records.finding_parts import KnownChange
@@ -233,6 +234,7 @@ def _add_states(
     earlier_by_id = {finding.id: finding for finding in (baseline or previous or Findings()).all_causes}
     courses = read_courses(findings, evidence, earlier_by_id)
     state = build_state(findings, cluster, history.memory_peaks)
+    callers = group_callers(link_dependencies(findings))
 
     def find_change(
         finding: Finding, course: Course, earlier: Finding | None, scanned: datetime | None
@@ -254,7 +256,13 @@ def _add_states(
             course = dataclasses.replace(course, last_clear_harm=course.first_seen)
             measured, change = find_change(finding, course, earlier, scanned)
         inputs = retest.RetestInputs(course, history, evidence.incidents, change, earlier, scanned)
-        if result := retest.run_retest(measured, inputs, partial(is_kept_apart, state)):
+        result = retest.run_retest(measured, inputs, partial(is_kept_apart, state))
+        test = None
+        if change and change.at and isinstance(measured, NoisyNeighbour) and not read_proof(earlier):
+            test = measure_load_test(measured, callers.get(finding.id, ()), course.occurrences, history, change.at)
+        if test:
+            course, result = check_proof(test, course, result)
+        if result:
             retests[finding.id] = result
         first_seen = earlier.first_seen if earlier else course.first_seen
         is_finished = is_job_finished(state, finding.subject.aggressor)

@@ -3,7 +3,7 @@
 There is one alert for each problem and harmed namespace. Lost pods and failed requests start it at once. A slowdown
 starts it when it was felt, by the thresholds in `featurestore.records.impact`. Alertmanager notifies again whenever a
 label changes, so a firing alert keeps its name, and its severity only rises. After it has ended, only newer harm
-starts it again.
+starts it again. If a proof has ended it early and is then undone, that harm need only be enough to prolong it.
 """
 
 from collections import defaultdict
@@ -148,6 +148,13 @@ class _Watch:
     def is_firing(self) -> bool:
         return self.old is not None and not self.old.has_ended(self.options.now)
 
+    @property
+    def was_cut_short(self) -> bool:
+        """Whether the old alert has ended although its harm alone would still keep it firing."""
+        if self.old is None or self.old.last_harm is None or self.is_firing:
+            return False
+        return self.options.now < self.old.last_harm + IMPACT.alert_duration
+
     def list_triggers(self, findings: Sequence[Finding], delays: Mapping[Group, Delay]) -> Iterator[_Trigger]:
         """Yield the triggers among some findings, of which the most urgent comes first."""
         by_group = defaultdict(list)
@@ -189,10 +196,16 @@ class _Watch:
 
     def _check_slowdown(self, findings: Sequence[Finding], delay: Delay) -> _Trigger | None:
         options = self.options
-        felt = delay.find_last_harm(options.threshold, self._find_covered_time(findings), is_firing=self.is_firing)
+        covered = self._find_covered_time(findings)
+        if self.was_cut_short:
+            felt = delay.find_last_harm(options.threshold, None, is_firing=True)
+        else:
+            felt = delay.find_last_harm(options.threshold, covered, is_firing=self.is_firing)
         if felt is None:
             return None
         last_harm, impact = felt
+        if covered and last_harm <= covered:
+            return None
         finding, incident = self._find_occurrence(findings, last_harm)
         # A fit knows nothing about the time after its data, so that time is not calm yet.
         known_until = options.now if incident else min(options.trained or options.now, options.now)

@@ -120,8 +120,15 @@ def test_a_firing_alert_keeps_its_name_and_its_highest_severity() -> None:
 def test_a_proven_fix_ends_the_alert_and_only_newer_harm_opens_another() -> None:
     ended = update(10, update(2, [], SLOW), replace(SLOW, state=FindingState.FIXED))
     assert ended[0].ends_at == at(10)
-    assert update(20, ended, SLOW, loss=plant((range(-60, 0), 1.4), (range(20), 1.2))) == ended
-    assert update(20, ended, SLOW, loss=plant((range(15, 20), 4)))[0].is_firing(at(20))
+    assert update(20, ended, SLOW) == ended
+    assert update(40, ended, SLOW, loss=plant((range(-60, 0), 1.4), (range(40), 1.2))) == ended
+    assert update(40, ended, SLOW, loss=plant((range(35, 40), 4)))[0].is_firing(at(40))
+
+
+def test_an_alert_returns_if_its_proof_is_undone_while_it_would_still_fire() -> None:
+    ended = update(10, update(2, [], SLOW), replace(SLOW, state=FindingState.FIXED))
+    [alert] = update(20, ended, SLOW, loss=plant((range(-60, 0), 1.4), (range(15, 20), 1.3)))
+    assert alert.is_firing(at(20))
 
 
 def test_each_namespace_hears_only_of_its_own_findings_that_are_not_accepted() -> None:
