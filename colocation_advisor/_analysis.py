@@ -146,6 +146,6 @@ def analyze(
         loss = store.read(lambda con: read_loss(con, CLUSTER, period.since))
         plots = build_plots(store, CLUSTER, period, findings.slowdowns[:MAX_PLOTS])
         node_map = store.read(lambda con: read_node_map(con, CLUSTER, findings))
-    findings = replace(findings, notes=notes + findings.notes)
+    findings = replace(findings, kept_plans={}, notes=notes + findings.notes)
     pairs = to_frame(snapshot["pairs"]).merge(to_frame(snapshot["window_pairs"]), on=["victim", "aggressor"])
     return Result(ScanResult(findings, "DataFrame", plots, rows, pairs, loss, node_map))

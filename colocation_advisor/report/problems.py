@@ -56,8 +56,9 @@ def outline_problems(
     first_with_action: dict[int | None, Problem] = {}
     for problem in selected:
         worst, *others = (by_id[name] for name in problem.findings if name not in problem.consequences)
-        status = _describe_status(worst, findings, is_lasting=not lasting.isdisjoint(worst.incidents))
-        status += _describe_later_harm(worst, others, findings.until)
+        typical = next((each for each in (worst, *others) if each.state is problem.state), worst)
+        status = _describe_status(typical, findings, is_lasting=not lasting.isdisjoint(typical.incidents))
+        status += _describe_later_harm(typical, others, findings.until)
         if until := accepted.get(worst.subject):
             status += f", accepted until {until}"
         step = None if problem.action is None else findings.plan[problem.action]
@@ -79,6 +80,7 @@ def outline_problems(
         status += "."
         if (impact := describe_impact(worst)) and impact not in problem.title and not worst.is_solved:
             status += f" Impact: {impact}."
+        status += _describe_attempt([worst, *others], names, findings.until)
         cards.append(ProblemCard(problem, worst, status, consequence, remedy, step))
     return cards
 
@@ -92,6 +94,8 @@ def read_last_harm(finding: Finding) -> datetime | None:
 def _describe_status(finding: Finding, findings: Findings, *, is_lasting: bool) -> str:
     until = findings.until
     text = _STATES[finding.state]
+    if finding.state is FindingState.CHANGED and finding.attempt and finding.attempt.relief:
+        text = "Changed, but not proven"
     if finding.state is not FindingState.ACTIVE:
         return f"{text} since {format_time(finding.since, until)}" if finding.since else text
     if is_lasting:
@@ -103,6 +107,29 @@ def _describe_status(finding: Finding, findings: Findings, *, is_lasting: bool) 
         text = "Back again"
     if last_seen := read_last_harm(finding):
         text += f", last seen {format_time(last_seen, until)}"
+    return text
+
+
+def _describe_attempt(members: Sequence[Finding], names: Names, until: datetime | None) -> str:
+    """Return further sentences on what the last change was expected to do and has done, or ""."""
+    # A proof has its own measurements.
+    attempts = [each.attempt for each in members if each.attempt and (each.attempt.promise or not each.receipt)]
+    attempt = max(attempts, key=lambda each: (each.relief is not None, each.promise is not None), default=None)
+    if attempt is None:
+        return ""
+    text = ""
+    if promise := attempt.promise:
+        advice = promise.title.removesuffix(".")
+        text += f' Promised: {format_share(promise.gain_share)} less harm, for "{advice}".'
+    if relief := attempt.relief:
+        values = f"took {format_duration_change(relief.before, relief.after)}"
+        if relief.is_waiting:
+            values = f"waited for {format_share(relief.before)} → {format_share(relief.after)} of the time"
+        gain = f"{format_share(1 - relief.remaining)} less" if relief.remaining < 1 else "no less"
+        text += (
+            f" Measured since the change at {format_time(attempt.at, until)}: {gain} delay;"
+            f" {names[relief.workload]} {values} while the culprit was busy."
+        )
     return text
 
 

@@ -23,7 +23,7 @@ from featurestore.findings.measurements import (
     measure_latency,
     select_periods,
 )
-from featurestore.records.finding_parts import FixVerdict
+from featurestore.records.finding_parts import FixVerdict, Relief
 from featurestore.records.findings import Dependency, NoisyNeighbour
 from featurestore.records.incidents import Incident, ResourceKind, SharedResource
 from featurestore.schemas import WINDOW_MIN_EFFECT
@@ -32,24 +32,6 @@ from pipeline.formats import format_duration, format_share
 #: A proof needs this many seconds of the returned load, or `_TESTED_SHARE` of the time for which it did harm.
 _TEST_S: Final = 300.0
 _TESTED_SHARE: Final = 2 / 3
-
-
-class Relief(NamedTuple):
-    """What a change has done for one workload while the culprit was busy.
-
-    Attributes:
-        workload: The victim, or one of its callers.
-        before: Its mean latency in seconds before the change or, if it `is_waiting`, the share of the time it waited.
-        after: The same since the change.
-        remaining: The share of the delay that is left. With 40 ms as usual, 100 ms before and 85 ms after, it is 0.75.
-        is_waiting: Whether it has no latency metric.
-    """
-
-    workload: str
-    before: float
-    after: float
-    remaining: float
-    is_waiting: bool
 
 
 class LoadTest(NamedTuple):

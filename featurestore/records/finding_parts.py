@@ -273,6 +273,7 @@ class KnownChange(msgspec.Struct, frozen=True, kw_only=True):
         description: The change in sentences.
         revision: Tells two scheduling rules apart, which have the same description.
         is_remedy: Whether the plan expects it to end the harm.
+        is_restraint: Whether it makes the culprit take less.
         keeps_apart: Whether the scheduler now has a reason to put the two on different nodes.
         settings: The present requests and limits, as far as the windows show them.
     """
@@ -282,8 +283,43 @@ class KnownChange(msgspec.Struct, frozen=True, kw_only=True):
     description: str
     revision: str = ""
     is_remedy: bool = False
+    is_restraint: bool = False
     keeps_apart: bool = False
     settings: dict[str, float] = {}
+
+
+class Promise(msgspec.Struct, frozen=True):
+    """A fix that a plan has advised, and the share of its problem's harm that it was expected to remove."""
+
+    kind: ActionKind
+    title: str
+    gain_share: float
+
+
+class Relief(msgspec.Struct, frozen=True):
+    """What a change has done for one workload while the culprit was busy.
+
+    Attributes:
+        workload: The victim, or one of its callers.
+        before: Its mean latency in seconds before the change or, if it `is_waiting`, its share of time spent waiting.
+        after: The same since the change.
+        remaining: The share of the delay that is left: 0.75 if 100 ms fell to 85 ms, and 40 ms are usual.
+        is_waiting: Whether it has no latency metric.
+    """
+
+    workload: str
+    before: float
+    after: float
+    remaining: float
+    is_waiting: bool
+
+
+class Attempt(msgspec.Struct, frozen=True):
+    """The time of a change against a finding, what the plan had promised for it, and what it did, if known."""
+
+    at: datetime
+    promise: Promise | None = None
+    relief: Relief | None = None
 
 
 class Circumstances(msgspec.Struct, frozen=True, kw_only=True):

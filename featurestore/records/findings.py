@@ -18,6 +18,7 @@ from featurestore.records.finding_parts import (
     AcceptedAnnotation,
     Account,
     Action,
+    Attempt,
     BaselineCheck,
     Breakdown,
     Contention,
@@ -28,6 +29,7 @@ from featurestore.records.finding_parts import (
     KnownChange,
     Latency,
     OriginState,
+    Promise,
     Receipt,
     Reference,
     Severity,
@@ -42,6 +44,7 @@ from featurestore.records.incidents import (
     SharedResource,
     classify_resource,
 )
+from featurestore.records.kept_plans import PlanEntry
 from featurestore.records.problems import Alert, Problem
 from featurestore.records.risks import Risk
 from featurestore.records.verdicts import PRESSURES, Reason, Signal, Verdict
@@ -142,6 +145,8 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
         may_alert: Whether its victim still runs, and it was active when it was last measured. Once this is false,
             only new harm makes it true again.
         change: The last known change that was made against it.
+        promises: The last fix of each kind that an earlier plan has advised for it.
+        attempt: How the last change went, even if it has failed.
         receipt: The proof, if it is fixed or the two run apart.
         origin: A more exact name of its cause, such as "CPU steal of 40 %", or "". It names no workload.
         part_of: The ID of the problem that it has joined because of its times, or "".
@@ -173,6 +178,8 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
     obstacle: str = ""
     may_alert: bool = True
     change: KnownChange | None = None
+    promises: list[Promise] = []
+    attempt: Attempt | None = None
     receipt: Receipt | None = None
     origin: str = ""
     part_of: str = ""
@@ -615,6 +622,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         alerts: What the service has alerted on, including the alerts that have ended. A scan has none.
         plan: What to do, the worst harm first. Advice without changes, and the action for functions, come last.
         team_plans: By harmed namespace, the plan that changes and names only its own workloads. A scan has none.
+        kept_plans: What the service remembers of `plan`, under "", and of `team_plans`. No report has any.
         baseline: The answer to ``scan --baseline``.
         improvement: What the services of a cluster in which any load hurts have won since a change, if anything.
         findings: The noisy neighbours, the most harmful in the period first. It includes fixed and quiet ones.
@@ -650,6 +658,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     alerts: list[Alert] = []
     plan: list[Action] = []
     team_plans: dict[str, list[Action]] = {}
+    kept_plans: dict[str, list[PlanEntry]] = {}
     baseline: BaselineCheck | None = None
     improvement: Improvement | None = None
     findings: list[NoisyNeighbour] = []

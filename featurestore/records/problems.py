@@ -27,7 +27,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
         impact: That of its worst victim, or None without a measured slowdown. See `featurestore.records.impact`.
         severity: The highest severity of its unsolved findings or, if all are solved, of those.
         is_background: Whether all its findings are. Only the answers about one workload or finding show it then.
-        state: The state of its first finding.
+        state: The state of its first finding. It is ``changed`` only if the changes concern most of its harm.
         needs_action: Whether any of its own findings belongs in the plan.
         is_current: Whether the first screen shows it: it is open, did harm in the period, or was just withdrawn.
         findings: The IDs of its findings, the most urgent first. The consequences come last.
@@ -70,7 +70,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         problem: The problem's ID.
-        namespace: The harmed namespace.
+        namespace: The harmed namespace, or the advisor's own for a slowdown that it caused.
         name: The alert, which stays the same while it fires.
         aggressor: The problem's culprit, or "".
         kind: The problem's kind of resource.

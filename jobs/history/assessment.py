@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame, to_records
 from featurestore.findings import acceptance, baseline_check, retest
+from featurestore.findings.attempts import add_result, find_attempt, list_promises
 from featurestore.findings.caller_states import follow_origins
 from featurestore.findings.cluster_load import read_cluster_load
 from featurestore.findings.course import Course, read_courses, read_proof
@@ -34,7 +35,7 @@ from featurestore.findings.ranking import Evidence, build_findings
 from featurestore.findings.relief import check_proof, measure_load_test
 from featurestore.findings.states import apply_consent, excuse_background, judge_state, keep_listed, keep_unsupported
 from featurestore.incidents.claims import list_claims, mark_windows
-from featurestore.records.finding_parts import KnownChange
+from featurestore.records.finding_parts import FixVerdict, KnownChange
 from featurestore.records.findings import CpuLimit, Finding, Findings, NoisyNeighbour
 from featurestore.records.load_curves import LoadCurve, read_curves
 from featurestore.store import window_queries
@@ -43,6 +44,7 @@ from featurestore.store.workload_peaks import measure_peaks
 from pipeline.errors import ColocationError
 from pipeline.objects.cluster_state import ClusterState, Throttling
 from pipeline.records import Period
+from pipeline.workload_names import WorkloadName
 from rules.remedies import functions as function_remedy
 from rules.remedies.delivery.helm_values import ValuesFinder
 from rules.remedies.known_changes import describe_removal, is_job_finished, is_kept_apart, recognise_change
@@ -51,6 +53,7 @@ from rules.remedies.model.cluster import Cluster
 from rules.remedies.model.patches import read_mapping
 from rules.remedies.options.batch_pool import is_accepted_harm
 from rules.remedies.options.reserve import list_unprotected
+from rules.remedies.options.restrain import is_advisor
 from rules.remedies.plan import add_plan, build_state
 from rules.view.policy_settings import Mode
 
@@ -80,6 +83,8 @@ class AssessmentOptions:
         planned_for: The only workload whose problems need a plan, or "".
         baseline: The findings of an earlier scan, each of which gets an outcome.
         previous: The service's last findings, which remember the changes that the windows no longer show.
+        own_runs: When each scheduled job of the service ran.
+        checks_all: Whether every fix of its last plan is checked, and not only those whose problems have changed.
         alerting: How the service updates its alerts. A scan has none.
         functions: The workloads that are functions. The webhook is their remedy.
         mode: The webhook's mode for their pods, or None if it serves another cluster.
@@ -98,6 +103,8 @@ class AssessmentOptions:
     planned_for: str = ""
     baseline: Findings | None = None
     previous: Findings | None = None
+    own_runs: Mapping[str, Sequence[Period]] | None = None
+    checks_all: bool = True
     alerting: AlertOptions | None = None
     functions: Collection[str] = ()
     mode: Mode | None = "observe"
@@ -169,7 +176,8 @@ def complete_findings(
         findings = add_impact(add_callers_cost(findings), loss)
     findings = add_problems(excuse_background(add_problems(findings)))
     if options.alerting:
-        alerts = update_alerts(findings, evidence.incidents, loss, earlier_alerts, options.alerting)
+        own = _list_own_culprits(findings, cluster, options.alerting.own_namespace)
+        alerts = update_alerts(findings, evidence.incidents, loss, earlier_alerts, options.alerting, own)
         findings = replace(findings, alerts=alerts)
     options.save_states(findings)
 
@@ -180,6 +188,15 @@ def complete_findings(
     if api_note and findings.plan:
         findings = replace(findings, notes=[api_note, *findings.notes])
     return link_actions(_plan_functions(findings, options))
+
+
+def _list_own_culprits(findings: Findings, cluster: Cluster | None, namespace: str) -> set[str]:
+    """Return the advisor's workloads among the culprits. Their namespace tells them from a tenant's imitation."""
+    nearby = [each for each in findings.findings if WorkloadName.parse(each.aggressor).namespace == namespace]
+    if not namespace or not nearby:
+        return set()
+    state = build_state(findings, cluster)
+    return {finding.aggressor for finding in nearby if is_advisor(state, finding)}
 
 
 def _find_excess(
@@ -231,7 +248,8 @@ def _add_states(
     previous: Findings | None,
 ) -> tuple[Findings, dict[str, Retest]]:
     """Gather the evidence on each finding for `judge_state`. Also return the retests by the finding's ID."""
-    earlier_by_id = {finding.id: finding for finding in (baseline or previous or Findings()).all_causes}
+    last_result = baseline or previous or Findings()
+    earlier_by_id = {finding.id: finding for finding in last_result.all_causes}
     courses = read_courses(findings, evidence, earlier_by_id)
     state = build_state(findings, cluster, history.memory_peaks)
     callers = group_callers(link_dependencies(findings))
@@ -257,11 +275,16 @@ def _add_states(
             measured, change = find_change(finding, course, earlier, scanned)
         inputs = retest.RetestInputs(course, history, evidence.incidents, change, earlier, scanned)
         result = retest.run_retest(measured, inputs, partial(is_kept_apart, state))
+        measured = replace(measured, promises=list_promises(earlier, last_result.plan))
+        attempt = find_attempt(measured, change, course, earlier)
         test = None
-        if change and change.at and isinstance(measured, NoisyNeighbour) and not read_proof(earlier):
-            test = measure_load_test(measured, callers.get(finding.id, ()), course.occurrences, history, change.at)
-        if test:
-            course, result = check_proof(test, course, result)
+        is_proven = read_proof(earlier) is not None and result is not None and result.verdict is FixVerdict.FIXED
+        if attempt and isinstance(measured, NoisyNeighbour) and not is_proven:
+            test = measure_load_test(measured, callers.get(finding.id, ()), course.occurrences, history, attempt.at)
+        if attempt and test:
+            attempt = add_result(attempt, test)
+            if not course.has_clear_harm_after(attempt.at):
+                course, result = check_proof(test, course, result)
         if result:
             retests[finding.id] = result
         first_seen = earlier.first_seen if earlier else course.first_seen
@@ -275,7 +298,7 @@ def _add_states(
         is_unprotected = bool(obstacle and list_unprotected(state, [measured]))
         published = earlier if previous else None
         finding = judge_state(measured, course, change, result, "" if is_unprotected else obstacle, published)
-        finding = replace(finding, obstacle=obstacle, has_consent=False)
+        finding = replace(finding, obstacle=obstacle, has_consent=False, attempt=attempt)
         judged.append(apply_consent(finding) if is_accepted_harm(state, finding) else finding)
     return findings.with_causes(judged), retests
 
@@ -317,7 +340,9 @@ def _plan_services(
         for_teams=options.for_teams,
         function_teams=options.function_teams,
         charts=options.charts,
+        own_runs=options.own_runs,
         previous=options.previous,
+        checks_all=options.checks_all,
     )
     return replace(planned, findings=findings.findings)
 

@@ -40,7 +40,7 @@ from featurestore.training.model_plots import save_plots
 from jobs.config import KubernetesSettings, PrometheusSettings, Settings, client_factories
 from jobs.history.assessment import AssessmentOptions, assess, choose_windows
 from jobs.history.sources import select_own_series
-from pipeline.clients.kubeconfig import resolve_context
+from pipeline.clients.kubeconfig import read_own_namespace, resolve_context
 from pipeline.collectors import memory_peaks, throttling, workloads
 from pipeline.collectors.cluster_state import read_cluster_state
 from pipeline.errors import BadInput
@@ -79,7 +79,8 @@ def update_findings(
 ) -> None:
     """Assess the cluster's active model, its incidents and its current objects. Save the findings and the plots.
 
-    If the stored data is known to have changed only `since` a time, the earlier loss is not measured again.
+    If the stored data is known to have changed only `since` a time, the earlier loss is not measured again, and the
+    fixes of unchanged problems are not checked again.
     The states are saved before the plan is made, so a failure in the planner changes no state and no alert.
 
     The assessment reads every tenant's manifests, and none of them may hold back the findings. A job that runs out of
@@ -106,7 +107,7 @@ def update_findings(
     snapshot = store.read(lambda con: build_snapshot(con, at))
     namespaces = map_function_namespaces(snapshot, cluster)
     trained = published.find_data_end(snapshot, cluster)
-    alerting = AlertOptions(at, settings.alerts.slowdown_threshold, namespaces, trained)
+    alerting = AlertOptions(at, settings.alerts.slowdown_threshold, namespaces, trained, read_own_namespace())
     was_interrupted = unfinished.exists()
     unfinished.touch()
     try:
@@ -171,6 +172,8 @@ def assess_store(
         read_held_peak=partial(_read_held_peak, prometheus),
         read_allocatable=partial(_read_allocatable, snapshot, cluster, prometheus),
         previous=previous,
+        own_runs=store.read(lambda con: queries.read_job_runs(con, cluster, snapshot.created - length)),
+        checks_all=since is None,
         alerting=alerting,
         functions=published.list_functions(snapshot, cluster),
         mode=_find_function_mode(snapshot, cluster, policy) if policy.is_served else None,

@@ -181,6 +181,14 @@ def _find_paths(kubeconfig: Path | None) -> str:
     return str(kubeconfig)
 
 
+def read_own_namespace() -> str:
+    """Return the namespace of the pod in which this process runs, or "" outside a cluster."""
+    try:
+        return _SERVICE_ACCOUNT_TOKEN.with_name("namespace").read_text().strip()
+    except OSError:
+        return ""
+
+
 def _is_in_cluster(paths: str) -> bool:
     return not paths and "KUBERNETES_SERVICE_HOST" in os.environ and _SERVICE_ACCOUNT_TOKEN.exists()
 

@@ -4,6 +4,8 @@ Each remedy in `REMEDIES` may propose an *option* that removes a share of each f
 it recovers, discounted by its drawbacks. A *small fix* changes at most three workloads and removes most of the harm.
 It excludes all larger options. Without one, the advice to restrain the culprit comes before the best change.
 
+In the service, a problem keeps its fix while that is safe and enough. No other change is tried for it in that time.
+
 To add a remedy, write a module in `rules.remedies.options` and list it in `REMEDIES`.
 """
 
@@ -36,7 +38,6 @@ from rules.remedies.options import (
 )
 from rules.remedies.state import (
     MAX_CHANGED,
-    NEARLY_BEST,
     STALL_DISCOUNT,
     Blocked,
     Option,
@@ -59,6 +60,11 @@ class Remedy(NamedTuple):
     rejection: str
     discount: float = 1.0
     changes: Literal["aggressor", "nodes"] | None = None
+
+    @property
+    def name(self) -> str:
+        """The name under which the service remembers it."""
+        return f"{self.propose.__module__.rpartition('.')[2]}.{self.propose.__name__}"
 
 
 #: It leaves the shortage as it is, so it ranks last. It also follows any other action that leaves a victim exposed.
@@ -94,6 +100,9 @@ _BY_HAND: Final = 0.5
 _LOSES_DATA: Final = 0.5
 #: The discount for an option whose safety could not be checked. It ranks below new nodes.
 _UNCHECKED: Final = 0.15
+#: A kept change is enough while it removes this part of the share of the harm that it removed at first.
+_STILL_ENOUGH: Final = 0.75
+_AFTER_RESTRAINT: Final = "If the owner follows the step before, this one may not be needed."
 
 
 class _Candidate(NamedTuple):
@@ -102,12 +111,16 @@ class _Candidate(NamedTuple):
     option: Option
     score: float
     is_small_fix: bool
-    is_previous: bool
 
 
 def choose_options(state: PlanState, group: Sequence[Finding]) -> list[Option]:
     """Return the best change for a problem's findings, or else advice. A restraint of the culprit may precede it."""
     restraint, declined = find_restraint(state, group)
+    if kept := _keep_change(state, group):
+        if restraint and (_was_restraint_first(state, group) or restrain.is_defect(state, group)):
+            first = replace(restraint, compared=compare_options(state, group, [restraint, kept]))
+            return [first, kept.with_note(_AFTER_RESTRAINT)]
+        return [kept]
     has_restraint = restraint is not None and restraint.removes_most(group)
     candidates, reasons = _list_candidates(state, group, has_restraint=has_restraint)
     rejected = [reason for remedy in reasons for reason in reasons[remedy]] + declined
@@ -117,7 +130,7 @@ def choose_options(state: PlanState, group: Sequence[Finding]) -> list[Option]:
     if restraint and (not ranked or _prefers_restraint(state, group, restraint, ranked[0])):
         options = [replace(restraint, compared=compare_options(state, group, [restraint, *changes[:1]]))]
         if changes:
-            fallback = changes[0].with_note("If the owner follows the step before, this one may not be needed.")
+            fallback = changes[0].with_note(_AFTER_RESTRAINT)
             options.append(replace(fallback, compared=compare_options(state, group, changes)))
     elif changes:
         best, *others = changes
@@ -137,7 +150,49 @@ def choose_options(state: PlanState, group: Sequence[Finding]) -> list[Option]:
 
 def find_restraint(state: PlanState, group: Sequence[Finding]) -> tuple[Option | None, list[str]]:
     """Return the advice to restrain a problem's culprit if it is worthwhile, and a sentence for each obstacle."""
-    return _try_worthwhile(_RESTRAINT, state, group)
+    restraint, reasons = _try_worthwhile(_RESTRAINT, state, group)
+    if restraint or not any(each.room_cores for each in state.list_kept_fixes(group)):
+        return restraint, reasons
+    # The kept numbers may be the only obstacle.
+    restraint, reasons = _try_worthwhile(_RESTRAINT, replace(state, kept=()), group)
+    return restraint and replace(restraint, draft=replace(restraint.draft, state=state)), reasons
+
+
+def _keep_change(state: PlanState, group: Sequence[Finding]) -> Option | None:
+    """Propose a problem's earlier change again, with the same values. Return it if it is still safe and enough."""
+    kept = next((each for each in state.list_kept_fixes(group) if each.action.changes), None)
+    remedies = {remedy.name: remedy for remedy in _list_remedies(state, group) if remedy is not PROTECTION}
+    if kept is None or kept.remedy not in remedies:
+        return None
+    action = kept.action
+    resolved = [finding for finding in group if finding.id in action.finding_ids]
+    option, _ = try_remedy(remedies[kept.remedy], replace(state, followed_plan=[action]), resolved)
+    if option is None:
+        return None
+    draft = option.draft
+    followed = state.list_followed_changes(group)
+    conditions = (
+        {change.target for change in draft.changes} == {change.target for change in action.changes},
+        draft.is_checked or not state.cluster.is_known,
+        not draft.has_avoidable_stall or kept.stalls,
+        option.measure_share(group) >= _STILL_ENOUGH * kept.share,
+        is_worthwhile(state, group, option),
+        not followed or includes_changes(followed, draft.changes),
+    )
+    if not all(conditions):
+        return None
+    chosen, nothing = compare_options(state, group, [option])
+    return replace(
+        option,
+        draft=replace(draft, state=replace(draft.state, followed_plan=state.followed_plan)),
+        compared=[chosen, *action.options[1:-1], nothing],
+        rejected=action.rejected,
+        is_inseparable=action.is_inseparable,
+    )
+
+
+def _was_restraint_first(state: PlanState, group: Sequence[Finding]) -> bool:
+    return any(each.action.kind is ActionKind.RESTRAIN for each in state.list_kept_fixes(group)[:1])
 
 
 def _try_worthwhile(remedy: Remedy, state: PlanState, group: Sequence[Finding]) -> tuple[Option | None, list[str]]:
@@ -150,13 +205,10 @@ def _try_worthwhile(remedy: Remedy, state: PlanState, group: Sequence[Finding]) 
 
 
 def _prefers_restraint(state: PlanState, group: Sequence[Finding], restraint: Option, best: _Candidate) -> bool:
-    if restrain.is_defect(state, group):
+    if restrain.is_defect(state, group) or _was_restraint_first(state, group):
         return True
     if not restraint.removes_most(group):
         return restraint.sum_gain(group) > best.option.sum_gain(group)
-    was_first = any(action.kind is ActionKind.RESTRAIN for action in state.list_previous_fixes(group))
-    if was_first and restraint.sum_gain(group) >= NEARLY_BEST * best.option.sum_gain(group):
-        return True
     # Victims without a latency metric weigh little, so most of the measured harm can belong to a few of many.
     if len(restraint.list_resolved(group)) - len(best.option.list_resolved(group)) > MAX_CHANGED:
         return True
@@ -184,12 +236,10 @@ def _list_candidates(
     """Try the remedies that can still win, because playing their rollouts takes time. Also return the obstacles."""
     candidates: list[_Candidate] = []
     reasons = {}
-    has_favourite = bool(state.list_cluster_changes(group) or state.list_previous_fixes(group))
+    has_favourite = bool(state.list_followed_changes(group))
     for remedy in _list_remedies(state, group):
         best_score = max((each.score for each in candidates if each.is_small_fix), default=0.0)
-        awaits_favourite = (
-            has_favourite and best_score < math.inf and not any(each.is_previous for each in candidates)
-        )
+        awaits_favourite = has_favourite and best_score < math.inf
         if best_score >= remedy.discount * sum(map(importance, group)) and not awaits_favourite:
             continue
         option, reasons[remedy] = _try_worthwhile(remedy, state, group)
@@ -211,13 +261,10 @@ def _try_worst_victims(
     """If an option against a neighbour is large, apply its remedy to only those victims that gain most."""
     if not _is_large(whole) or group[0].cause is not Cause.NEIGHBOUR or remedy is PROTECTION:
         return None
-    previous = {name for action in state.list_previous_fixes(group) if action.changes for name in action.finding_ids}
-
-    def weigh(finding: Finding) -> float:
-        return whole.sum_gain([finding]) * (1.0 if finding.id in previous else NEARLY_BEST)
-
     culprits = whole.draft.changed_workloads & {group[0].subject.aggressor}
-    worst = heapq.nlargest(MAX_CHANGED - len(culprits), whole.list_resolved(group), key=weigh)
+    worst = heapq.nlargest(
+        MAX_CHANGED - len(culprits), whole.list_resolved(group), key=lambda each: whole.sum_gain([each])
+    )
     candidates = []
     while worst:
         option, _ = try_remedy(remedy, state, [finding for finding in group if finding in worst])
@@ -233,15 +280,10 @@ def _try_worst_victims(
 def _rate(state: PlanState, group: Sequence[Finding], remedy: Remedy, option: Option) -> _Candidate:
     changes = option.draft.changes
     score = remedy.discount * _discount_effort(option) * option.sum_gain(group)
-    if includes_changes(state.list_cluster_changes(group), changes):  # A team follows the cluster's plan.
+    if includes_changes(state.list_followed_changes(group), changes):  # A team follows the cluster's plan.
         score = math.inf
-    targets = {change.target for change in changes}
-    earlier = [action for action in state.list_previous_fixes(group) if action.changes][:1]
-    is_previous = any(
-        action.kind is option.kind and targets == {change.target for change in action.changes} for action in earlier
-    )
-    removes_most = remedy is not PROTECTION and option.removes_most(group, NEARLY_BEST if is_previous else 1.0)
-    return _Candidate(option, score, removes_most and not _is_large(option), is_previous)
+    removes_most = remedy is not PROTECTION and option.removes_most(group)
+    return _Candidate(option, score, removes_most and not _is_large(option))
 
 
 def _rank(candidates: Sequence[_Candidate], group: Sequence[Finding], *, has_restraint: bool) -> list[_Candidate]:
@@ -253,13 +295,7 @@ def _rank(candidates: Sequence[_Candidate], group: Sequence[Finding], *, has_res
     def rank(candidate: _Candidate) -> tuple[bool, float]:
         return not (small_fixes and _is_large(candidate.option)), candidate.score
 
-    def stays(candidate: _Candidate, best: _Candidate) -> bool:
-        old, new = (each.option.sum_gain(group) * _discount_effort(each.option) for each in (candidate, best))
-        is_as_small = candidate.is_small_fix >= best.is_small_fix and candidate.option.nodes <= best.option.nodes
-        return candidate.is_previous and best.score < math.inf and is_as_small and old >= NEARLY_BEST * new
-
-    ranked = sorted(candidates, key=rank, reverse=True)
-    return sorted(ranked, key=lambda candidate: not stays(candidate, ranked[0]))
+    return sorted(candidates, key=rank, reverse=True)
 
 
 def _is_large(option: Option) -> bool:
@@ -276,8 +312,9 @@ def try_remedy(remedy: Remedy, state: PlanState, group: Sequence[Finding]) -> tu
     try:
         with ErrorBoundary() as failure:
             option = remedy.propose(state, group)
-            reasons = option.rejected if option else []
-            return option, [f"{remedy.rejection}: {reason}." for reason in reasons]
+            if option is None:
+                return None, []
+            return replace(option, remedy=remedy.name), [f"{remedy.rejection}: {each}." for each in option.rejected]
     except Blocked as reason:
         return None, [f"{remedy.rejection}: {reason}."]
     return None, [f"{remedy.rejection}: {failure.reason}."]

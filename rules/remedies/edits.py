@@ -339,7 +339,7 @@ def _patch_template(step: Draft, transition: Transition, summary: str, cpu_targe
     workload = transition.workload
     template = cluster.template(workload)
     if not cluster.has_manifest(workload):
-        return _append(step, Change(workload, summary), cluster)
+        return _append(step, Change(workload, summary, pod_resources=_list_new_totals(transition)), cluster)
 
     workload = cluster.find_template_holder(workload)
     injected = _list_injected(transition, template)

@@ -2,7 +2,8 @@
 
 `rules.remedies.choice` selects the fix. Each action is planned on the cluster that the earlier changes leave. Where
 any load hurts, a forecast first answers all findings that follow the load at once
-(`rules.remedies.options.rebalance`).
+(`rules.remedies.options.rebalance`). The service repeats the parts of its last plan that still hold
+(`rules.remedies.kept_fixes`).
 """
 
 from collections import defaultdict
@@ -19,7 +20,9 @@ from featurestore.findings.ranking import shorten_names
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import Action, ActionKind, Alternative, CpuUsage
 from featurestore.records.findings import BUSY_CLUSTER, Dependency, Finding, Findings, NoisyNeighbour
+from featurestore.records.kept_plans import KeptAction, PlanEntry
 from pipeline.objects.cluster_state import ClusterState
+from pipeline.records import Period
 from pipeline.workload_names import WorkloadName
 from rules.remedies.actions import build_action, identify_action
 from rules.remedies.choice import PROTECTION, Remedy, choose_options, find_restraint, includes_changes, try_remedy
@@ -27,6 +30,7 @@ from rules.remedies.comparison import compare_options
 from rules.remedies.cpu_weights import with_true_requests
 from rules.remedies.delivery.helm_values import ValuesFinder
 from rules.remedies.delivery.managers import find_release
+from rules.remedies.kept_fixes import holds, identify_group, list_members, record_entry
 from rules.remedies.model.cluster import Cluster, OutOfRollouts, RolloutBudget
 from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.model.pod_cpu import read_total
@@ -66,17 +70,29 @@ def add_plan(
     for_teams: bool = False,
     function_teams: Mapping[str, str] | None = None,
     charts: Mapping[str, ValuesFinder] | None = None,
+    own_runs: Mapping[str, Sequence[Period]] | None = None,
     previous: Findings | None = None,
+    checks_all: bool = True,
 ) -> Findings:
     """Add the plan to the findings. Without the `cluster`, nothing can be checked, so the plan has no commands.
 
     The `unreported` findings, which a filter has left out, get no action. Their victims are still protected.
     Neither do the problems of others, if the plan is made only for one victim, `planned_for`.
     See `PlanState` for the mappings and the `load`. With `for_teams`, each harmed namespace gets its own plan.
-    A problem keeps its fix from the `previous` findings while that is safe and nearly the best.
+    That is the service, whose problems keep their fixes from the `previous` result while these are safe and enough.
+    Unless it `checks_all`, it repeats the fixes of the problems that are unchanged without planning for them.
     """
-    previous = previous or Findings()
-    state = build_state(findings, cluster, memory_peaks)
+    earlier = previous.kept_plans if previous else {}
+    kept_plans = {}
+
+    def make_plan(initial: PlanState, rollouts: int) -> list[Action]:
+        entries = earlier.get(initial.team, [])
+        result = _make_plan(_limit_rollouts(initial, rollouts), entries, checks_all=checks_all)
+        if for_teams:
+            kept_plans[initial.team] = result.entries
+        return result.list_actions()
+
+    state = replace(build_state(findings, cluster, memory_peaks), own_runs=own_runs or {})
     if planned_for:
         wanted = {finding.problem_id for finding in findings.all_causes if finding.victim == planned_for}
         state = replace(state, unresolved=[finding for finding in state.unresolved if finding.problem_id in wanted])
@@ -89,19 +105,21 @@ def add_plan(
         notes += _check_releases(state)
     if state.unresolved and (unreadable := state.cluster.state.unreadable):
         notes.append(f"The plan could not check {', '.join(unreadable)}; it needs the permission to list them.")
-    plan = _make_plan(_limit_rollouts(replace(state, load=load, previous_plan=previous.plan), MAX_ROLLOUTS))
+    plan = make_plan(replace(state, load=load), MAX_ROLLOUTS)
     team_plans = {}
     if for_teams:
-        state = replace(state, function_teams=function_teams or {}, cluster_plan=plan)
+        state = replace(state, function_teams=function_teams or {}, followed_plan=plan)
         harmed = list_victims([*state.unresolved, *_list_inherited(findings)])
         teams = sorted(set(map(state.team_of, harmed)) - {""})
         for team in teams:
             rollouts = max(MAX_ROLLOUTS // len(teams), _MIN_TEAM_ROLLOUTS)
-            of_team = replace(_restrict_to_team(state, team), previous_plan=previous.team_plans.get(team, ()))
-            team_plan = _make_plan(_limit_rollouts(of_team, rollouts))
+            team_plan = make_plan(_restrict_to_team(state, team), rollouts)
             team_plans[team] = [_relate_to_cluster(action, plan) for action in team_plan]
         plan = [_relate_to_teams(state, action, team_plans) for action in plan]
-    return structs.replace(findings, plan=plan, team_plans=team_plans, cpu_usage=usage, notes=notes + findings.notes)
+    notes += findings.notes
+    return structs.replace(
+        findings, plan=plan, team_plans=team_plans, kept_plans=kept_plans, cpu_usage=usage, notes=notes
+    )
 
 
 def _limit_rollouts(state: PlanState, rollouts: int) -> PlanState:
@@ -209,30 +227,48 @@ def _restrict_to_team(state: PlanState, team: str) -> PlanState:
     return replace(state, unresolved=_sort_by_harm(state, unresolved))
 
 
-def _make_plan(initial: PlanState) -> list[Action]:
+def _make_plan(initial: PlanState, earlier: Sequence[PlanEntry], *, checks_all: bool) -> "_Plan":
     """Give every problem an action, or say which ones are left when the rollouts run out."""
-    plan = _Plan(initial)
+    plan = _Plan(replace(initial, kept=[action for entry in earlier for action in entry.actions]))
+    holding = [] if checks_all else [entry for entry in earlier if holds(entry, initial)]
+    covered = {finding.id for entry in holding for finding in list_members(entry, initial.unresolved)}
+    has_same_changes = all(entry in holding for entry in earlier if entry.has_changes)
+    if has_same_changes and all(finding.id in covered for finding in initial.unresolved):
+        for entry in holding:
+            plan.repeat(entry)
+        return plan
+
+    # Changes compete for room and build on each other, so all are checked again if any may be added or removed.
+    advised = [entry for entry in holding if not entry.has_changes]
+    entry_of = {finding.id: entry for entry in advised for finding in list_members(entry, initial.unresolved)}
     rollouts = initial.cluster.budget.remaining
     needs_forecast = True
     try:
-        while plan.state.unresolved:
-            if needs_forecast and rebalance.is_forecast(plan.state, plan.state.unresolved[0]):
+        while unresolved := plan.state.unresolved:
+            if needs_forecast and rebalance.is_forecast(plan.state, unresolved[0]):
                 needs_forecast = False
                 _resolve_load(plan)
+                plan.end_entry(unresolved)
+            elif unresolved[0].id in entry_of:
+                plan.repeat(entry_of[unresolved[0].id])
             else:
-                _resolve_problem(plan, _identify_group(plan.state.unresolved[0]))
+                _resolve_problem(plan, identify_group(unresolved[0]))
+                plan.end_entry(unresolved)
     except OutOfRollouts:
         if plan.state.unresolved:
             plan.add(Cause.UNKNOWN, advice.describe_remainder(plan.state, rollouts))
-    return plan.list_actions()
+    return plan
 
 
 class _Plan:
-    """The actions so far, and the `state` that they leave."""
+    """The actions so far, the `state` that they leave, and the `entries` by which the service remembers them."""
 
     def __init__(self, initial: PlanState) -> None:
         self.state = initial
+        self.entries: list[PlanEntry] = []
         self._initial = initial
+        self._unrecorded: list[KeptAction] = []
+        self._new_ranks: dict[int, int] = {}
         self._actions: list[Action] = []
         self._postponed: list[Action] = []
         self._steps: list[Step] = []
@@ -249,23 +285,71 @@ class _Plan:
             )
         by_id = {each.id: each for each in (*findings, *self.state.unresolved)}
         state = replace(self.state, unresolved=list(by_id.values()))
-        taken = {action.id for action in self._actions + self._postponed}
-        action = build_action(state, option, identify_action(option.kind, state.team + cause, taken))
+        action = build_action(state, option, identify_action(option.kind, state.team + cause, self._list_ids()))
         required = find_prerequisites(self._initial, self._steps, option.draft) if action.changes else []
         is_urgent = is_disruptive(state.unresolved[0]) and option.kind is not ActionKind.PLAN_AGAIN
         if action.is_fix or is_urgent:
-            self._actions.append(structs.replace(action, requires=required))
-        else:
-            _postpone(self._postponed, action)
+            action = structs.replace(action, rank=len(self._actions) + 1, requires=required)
+        kept = KeptAction(
+            action=action,
+            remedy=option.remedy,
+            share=self._find_first_share(action) or option.measure_share(findings),
+            stalls=option.draft.has_avoidable_stall,
+            room_cores=option.room_cores,
+        )
+        self._append(kept)
+        self._unrecorded.append(kept)
         self.state = _advance(self.state, option)
         if self.state.cluster is not state.cluster:
             self._steps.append(Step(option.draft, len(self._actions), required))
 
+    def end_entry(self, before: Sequence[Finding]) -> None:
+        """Remember the actions that were added since some findings were the unresolved ones."""
+        if len(before) > len(self.state.unresolved):
+            self.entries.append(record_entry(self._initial, before, self.state.unresolved, self._unrecorded))
+        self._unrecorded = []
+
+    def repeat(self, entry: PlanEntry) -> None:
+        """Append the actions of an earlier plan. Its changes are not played, so nothing can be planned after them."""
+        pairs = {finding.id: finding.rank for finding in self.state.findings.findings if finding.rank}
+        actions = []
+        for kept in entry.actions:
+            action = kept.action
+            if action.rank:
+                self._new_ranks[action.rank] = len(self._actions) + 1
+            is_taken = action.id in self._list_ids()
+            action = structs.replace(
+                action,
+                id=identify_action(action.kind, action.id, self._list_ids()) if is_taken else action.id,
+                rank=self._new_ranks.get(action.rank, 0),
+                requires=[self._new_ranks[rank] for rank in action.requires],
+                findings=[pairs[name] for name in action.finding_ids if name in pairs],
+            )
+            actions.append(structs.replace(kept, action=action))
+            self._append(actions[-1])
+        self.entries.append(structs.replace(entry, actions=actions))
+        members = {finding.id for finding in list_members(entry, self.state.unresolved)}
+        self.state = replace(
+            self.state, unresolved=[each for each in self.state.unresolved if each.id not in members]
+        )
+
+    def _append(self, kept: KeptAction) -> None:
+        if kept.action.rank:
+            self._actions.append(kept.action)
+        else:
+            _postpone(self._postponed, kept.action)
+
+    def _list_ids(self) -> set[str]:
+        return {action.id for action in self._actions + self._postponed}
+
+    def _find_first_share(self, action: Action) -> float:
+        """Return the share with which the same fix was first chosen, so that it cannot dwindle in small steps."""
+        same = [each for each in self.state.kept if (each.action.id, each.action.title) == (action.id, action.title)]
+        return same[0].share if same else 0.0
+
     def close(self, cause: str, keep: Sequence[Finding] = ()) -> None:
         """Leave the rest of a problem, except `keep`, to the next plan, which sees what its fix has achieved."""
-        others = [
-            finding for finding in self.state.unresolved if _identify_group(finding) != cause or finding in keep
-        ]
+        others = [finding for finding in self.state.unresolved if identify_group(finding) != cause or finding in keep]
         self.state = replace(self.state, unresolved=others)
 
     def list_actions(self) -> list[Action]:
@@ -281,7 +365,7 @@ def _resolve_load(plan: _Plan) -> None:
     groups = defaultdict[str, list[Finding]](list)
     for finding in plan.state.unresolved:
         if rebalance.is_forecast(plan.state, finding):
-            groups[_identify_group(finding)].append(finding)
+            groups[identify_group(finding)].append(finding)
     culprits = {cause: group for cause, group in groups.items() if cause != BUSY_CLUSTER.id}
     culprits = {cause: group for cause, group in culprits.items() if any(each.incidents for each in group)}
     option, _ = try_remedy(_FORECAST, plan.state, ())
@@ -305,14 +389,14 @@ def _resolve_load(plan: _Plan) -> None:
     if covered and (option.draft.changes or warrants_nodes(covered)):  # Mere information needs no advice.
         plan.add(Cause.NEIGHBOUR, option, covered)
     for cause in groups:
-        members = [finding for finding in plan.state.unresolved if _identify_group(finding) == cause]
+        members = [finding for finding in plan.state.unresolved if identify_group(finding) == cause]
         others = [finding for finding in members if not rebalance.is_forecast(plan.state, finding)]
         plan.close(cause, keep=others if sum(map(importance, others)) > sum(map(importance, groups[cause])) else ())
 
 
 def _resolve_problem(plan: _Plan, cause: str) -> None:
     """Add the fix for a problem, and an action for the memory requests that its victims still lack."""
-    members = [finding for finding in plan.state.unresolved if _identify_group(finding) == cause]
+    members = [finding for finding in plan.state.unresolved if identify_group(finding) == cause]
     # A culprit that also slows itself down needs no fix of its own.
     group = [finding for finding in members if finding.victim != finding.subject.aggressor] or members
     if cause == BUSY_CLUSTER.id:
@@ -394,13 +478,3 @@ def _advance(state: PlanState, option: Option) -> PlanState:
     if option.draft.is_checked or not state.cluster.is_known:
         state = option.draft.state
     return replace(state, unresolved=unresolved)
-
-
-def _identify_group(finding: Finding) -> str:
-    """Return what the findings have in common that one action can resolve."""
-    # A culprit's own kills have another remedy than those of its neighbours.
-    if finding.cause is Cause.OWN_MEMORY:
-        return finding.id
-    if isinstance(finding, Dependency) and finding.linked_id:  # Only the plan of a team has these.
-        return finding.address
-    return finding.problem_id

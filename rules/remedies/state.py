@@ -18,8 +18,10 @@ from featurestore.records.finding_parts import (
 )
 from featurestore.records.findings import Dependency, Finding, Findings, NoisyNeighbour, Subject
 from featurestore.records.incidents import ResourceKind
+from featurestore.records.kept_plans import KeptAction
 from pipeline.formats import format_cores
 from pipeline.objects.workloads import is_batch
+from pipeline.records import Period
 from pipeline.workload_names import FOREIGN_WORKLOAD, WorkloadName
 from rules.framework.advice import Json
 from rules.remedies.delivery.helm_values import ValuesFinder
@@ -39,8 +41,6 @@ MAX_CHANGED: Final = 3
 UNCERTAIN_GAIN: Final = 0.5
 #: The discount for an option after which rollouts stall. One more setting avoids that, so it ranks above new nodes.
 STALL_DISCOUNT: Final = 0.5
-#: The service keeps an action while it wins this share of what the best one would.
-NEARLY_BEST: Final = 0.75
 #: Puts kills and errors before any loss of time.
 _DISRUPTION_S: Final = 1e12
 _MAX_NAMES: Final = 3
@@ -66,8 +66,9 @@ class PlanState:
         charts: The charts that the user has supplied, by release as ``name`` or ``namespace/name``.
         helm_values: The proven values of the actions so far, by release.
         load: The recorded pods, if any load slows the cluster's services down.
-        cluster_plan: In the plan of a team, that of the cluster.
-        previous_plan: The plan that the service has last shown to the same readers.
+        own_runs: When each scheduled job of the service ran, by the name of its command.
+        followed_plan: The actions whose values are repeated if that is safe. A team follows the cluster's plan.
+        kept: The actions that the service has last shown to the same readers.
     """
 
     findings: Findings
@@ -81,8 +82,9 @@ class PlanState:
     charts: Mapping[str, ValuesFinder] = field(default_factory=dict)
     helm_values: Mapping[str, Json] = field(default_factory=dict)
     load: ClusterLoad | None = None
-    cluster_plan: Sequence[Action] = ()
-    previous_plan: Sequence[Action] = ()
+    own_runs: Mapping[str, Sequence[Period]] = field(default_factory=dict)
+    followed_plan: Sequence[Action] = ()
+    kept: Sequence[KeptAction] = ()
 
     @property
     def usable_memory(self) -> dict[str, float]:
@@ -155,16 +157,16 @@ class PlanState:
         unrelated = {each.aggressor for each in shortages} - own_culprits
         return {name: peak for name, peak in self.memory_peaks.items() if name not in unrelated}
 
-    def list_cluster_changes(self, findings: Iterable[Finding]) -> list[Change]:
-        """Return the changes that the `cluster_plan` makes to the team's own objects for some findings."""
+    def list_followed_changes(self, findings: Iterable[Finding]) -> list[Change]:
+        """Return the changes that the `followed_plan` makes to the team's own objects for some findings."""
         ids = {finding.id for finding in findings}
-        actions = [action for action in self.cluster_plan if not ids.isdisjoint(action.finding_ids)]
+        actions = [action for action in self.followed_plan if not ids.isdisjoint(action.finding_ids)]
         return [change for action in actions for change in action.changes if not self.is_foreign(change.target)]
 
-    def list_previous_fixes(self, findings: Iterable[Finding]) -> list[Action]:
-        """Return the fixes that the `previous_plan` has for some findings."""
+    def list_kept_fixes(self, findings: Iterable[Finding]) -> list[KeptAction]:
+        """Return the `kept` fixes for some findings, in the order of their plan."""
         ids = {finding.id for finding in findings}
-        return [action for action in self.previous_plan if action.is_fix and not ids.isdisjoint(action.finding_ids)]
+        return [each for each in self.kept if each.action.is_fix and not ids.isdisjoint(each.action.finding_ids)]
 
     def list_suffered_by(self, victim: str) -> list[NoisyNeighbour]:
         """Return the unresolved noisy neighbours of a victim."""
@@ -237,6 +239,8 @@ class Option:
         cost: What it costs besides reserved CPU.
         reason: Why this is the remedy. For a noisy neighbour, the planner words it from the contention.
         mechanism: Why it works, if the usual sentence for its kind does not fit.
+        remedy: The name of the remedy that proposed it. The planner fills it in.
+        room_cores: See `KeptAction`.
         nodes: The number of nodes that it adds.
         losers: Who loses what, as a phrase.
         compared: See `Action.options`. The first one supplies the gain. The planner fills it in if it is empty.
@@ -250,6 +254,8 @@ class Option:
     cost: str = ""
     reason: str = ""
     mechanism: str = ""
+    remedy: str = ""
+    room_cores: float | None = None
     nodes: int = 0
     losers: str = ""
     compared: Sequence[ComparedOption] = ()
@@ -270,12 +276,16 @@ class Option:
         """Return how much of the findings' `importance` this option removes."""
         return sum(importance(each) * self.shares[each.subject] for each in self.list_resolved(findings))
 
-    def removes_most(self, findings: Sequence[Finding], margin: float = 1.0) -> bool:
-        """Return whether it removes more than half of the findings' `importance`, times a `margin`."""
+    def measure_share(self, findings: Sequence[Finding]) -> float:
+        """Return `sum_gain` as a share of the findings' `importance`."""
+        return self.sum_gain(findings) / sum(map(importance, findings)) if findings else 0.0
+
+    def removes_most(self, findings: Sequence[Finding]) -> bool:
+        """Return whether it removes more than half of the findings' `importance`."""
         certainty = 1.0 if self.is_predicted else UNCERTAIN_GAIN
         resolved = self.list_resolved(findings)
         gain = sum(importance(each) * min(self.shares[each.subject] / certainty, 1.0) for each in resolved)
-        return gain > margin * sum(map(importance, findings)) / 2
+        return gain > sum(map(importance, findings)) / 2
 
 
 def lost_seconds(finding: Finding) -> float:

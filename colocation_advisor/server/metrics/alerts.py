@@ -49,7 +49,11 @@ def _label_alerts(snapshot: Snapshot, cluster: str) -> Iterator[tuple[tuple[str,
         if alert.finding not in by_id:  # It has ended, and its finding has expired.
             continue
         aggressor_namespace = of_functions.get(alert.aggressor) or WorkloadName.parse(alert.aggressor).namespace
-        link = identify_for_victim(snapshot, by_id[alert.finding], teams)
+        finding = by_id[alert.finding]
         problem = identify_for_receiver(snapshot, alert, teams)
+        link = identify_for_victim(snapshot, finding, teams)
+        victim_namespace = of_functions.get(finding.victim) or WorkloadName.parse(finding.victim).namespace
+        if alert.namespace == aggressor_namespace != victim_namespace:  # The advisor reports on itself.
+            link = problem
         copied = (str(getattr(alert, label)) for label in _COPIED_LABELS)
         yield (cluster, alert.namespace, aggressor_namespace, link, problem, *copied), alert

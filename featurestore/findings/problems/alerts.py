@@ -7,7 +7,7 @@ starts it again. If a proof has ended it early and is then undone, that harm nee
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
@@ -52,12 +52,14 @@ class AlertOptions:
         threshold: The impact over 60 minutes from which a slowdown alerts. A firing alert lasts down to half of it.
         function_namespaces: The Kubernetes namespace of each function.
         trained: The end of the model's data. Only incidents are known after it.
+        own_namespace: The namespace in which the advisor runs, or "" outside a cluster.
     """
 
     now: datetime
     threshold: float = IMPACT.alert
     function_namespaces: Mapping[str, str] = field(default_factory=dict)
     trained: datetime | None = None
+    own_namespace: str = ""
 
     def find_namespace(self, workload: str) -> str:
         """Return the namespace that is notified of harm to a workload."""
@@ -97,8 +99,12 @@ def update_alerts(
     loss: pa.Table,
     previous: Sequence[Alert],
     options: AlertOptions,
+    own_workloads: Collection[str] = (),
 ) -> list[Alert]:
-    """Return the alerts of `Findings.problems`, given their rows of `HOURLY_LOSS` and the last update's alerts."""
+    """Return the alerts of `Findings.problems`, given their rows of `HOURLY_LOSS` and the last update's alerts.
+
+    A mere slowdown by one of the advisor's `own_workloads` alerts its own namespace, because nobody else can end it.
+    """
     now = options.now
     occurrences = {incident.id: incident for incident in incidents if not incident.is_provisional}
     accepted = list_accepted(findings)
@@ -109,8 +115,11 @@ def update_alerts(
     alerts = []
     for problem in findings.problems:
         by_namespace = defaultdict(list)
+        is_own = any(culprit in own_workloads for culprit in problem.culprits)
         for finding in (audible[name] for name in problem.findings if name in audible):
-            by_namespace[options.find_namespace(finding.victim)].append(finding)
+            is_for_us = is_own and not finding.harm.is_disruptive
+            namespace = options.own_namespace if is_for_us else options.find_namespace(finding.victim)
+            by_namespace[namespace].append(finding)
         for namespace, own in by_namespace.items():
             old = earlier.get((problem.id, namespace))
             watch = _Watch(old, [alert for alert in previous if alert.namespace == namespace], occurrences, options)
@@ -233,6 +242,10 @@ def _open_alert(problem: Problem, namespace: str, triggers: Sequence[_Trigger], 
     worst = max(triggers, key=_rank_trigger)
     ends = [trigger.ends_at for trigger in triggers if trigger.ends_at]
     cause, named_cause = _describe_cause(problem, worst.finding)
+    summary = _describe_harm(worst, options.threshold)
+    if options.find_namespace(worst.finding.victim) != namespace:
+        summary = f"a workload of another namespace {_HARM_VERBS[worst.harm]}"
+        cause = named_cause = "The cause is the advisor itself."
     is_consequence = all(trigger.finding.is_consequence for trigger in triggers)
     return Alert(
         problem=problem.id,
@@ -244,7 +257,7 @@ def _open_alert(problem: Problem, namespace: str, triggers: Sequence[_Trigger], 
         starts_at=options.now,
         ends_at=max(ends) if len(ends) == len(triggers) else None,
         last_harm=max(trigger.last_harm for trigger in triggers),
-        summary=_describe_harm(worst, options.threshold),
+        summary=summary,
         cause=cause,
         named_cause=named_cause,
         finding=worst.finding.id,

@@ -28,7 +28,7 @@ from featurestore.numeric.coincidence import (
     to_periods,
 )
 from featurestore.records.causes import CAUSES, Cause, Scope
-from featurestore.records.finding_parts import ActionKind, OriginState
+from featurestore.records.finding_parts import ActionKind, FindingState, OriginState
 from featurestore.records.findings import (
     BUSY_CLUSTER,
     CpuLimit,
@@ -324,7 +324,7 @@ def _sum_up(
         impact=worst.impact,
         severity=worst.severity,
         is_background=all(each.is_background for each in group),
-        state=worst.state,
+        state=_find_state(own),
         needs_action=any(each.needs_action for each in own),
         is_current=worst.is_current or was_just_withdrawn,
         findings=[each.id for each in group],
@@ -332,6 +332,22 @@ def _sum_up(
         incidents=_unique(name for each in group for name in each.incidents),
     )
     return replace(problem, title=write_title(problem, harmed, names))
+
+
+def _find_state(findings: Sequence[Finding]) -> FindingState:
+    """Return the state of the most urgent finding, unless it has a change that leaves most of the harm untouched."""
+    worst = findings[0]
+    if worst.state is not FindingState.CHANGED:
+        return worst.state
+    active = [each for each in findings if each.state is FindingState.ACTIVE]
+    changed = [each for each in findings if each.state is FindingState.CHANGED or each.state.is_proven]
+
+    def sum_harm(part: Sequence[Finding]) -> tuple[float, ...]:
+        request_s = sum(each.harm.request_s or 0.0 for each in part)
+        wait_s = sum(each.harm.wait_s or 0.0 for each in part)
+        return sum(each.disruptions for each in part), request_s, wait_s, len(part)
+
+    return FindingState.CHANGED if sum_harm(changed) > sum_harm(active) else FindingState.ACTIVE
 
 
 def _find_cause(findings: Sequence[Finding]) -> Cause:

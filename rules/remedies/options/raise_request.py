@@ -19,7 +19,6 @@ from rules.remedies.model.patches import invert_patch
 from rules.remedies.model.pod_cpu import ROUND_VALUES, list_containers, listens, read_settings
 from rules.remedies.state import (
     MAX_CHANGED,
-    NEARLY_BEST,
     STALL_DISCOUNT,
     Blocked,
     Draft,
@@ -50,8 +49,8 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
             models[finding.victim] = model
     rival_request = state.request_of(findings[0].aggressor)
     choices = [_choose_requests(state, models, rival_request, target) for target in _TARGET_RELIEFS]
-    if planned := _read_requests(state, state.list_cluster_changes(findings)):
-        choices.insert(0, planned)  # A team gets the values of the cluster's plan, if these are safe by themselves.
+    if planned := _read_requests(state, state.list_followed_changes(findings)):
+        choices.insert(0, planned)  # The values of a kept fix or of the cluster's plan stay if they are safe.
     options = []
     for requests, _ in groupby(filter(None, choices)):
         options.append(_build_option(state, requests))
@@ -59,16 +58,11 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
             break
     if not options:
         return None
-    previous = [change for action in state.list_previous_fixes(findings) for change in action.changes]
     strongest = max(options, key=lambda option: option.sum_gain(findings))
     if len(strongest.draft.changed_workloads) <= MAX_CHANGED:
         least_gain = (1 - _MAX_LOSS_FOR_ROOM) * strongest.sum_gain(findings)
         options = [option for option in options if option.sum_gain(findings) >= least_gain]
     best = max(options or [strongest], key=lambda option: _score(option, findings))
-    if (requests := _read_requests(state, previous)) and requests.keys() == best.draft.changed_workloads:
-        earlier = _build_option(state, requests)
-        if not earlier.rejected and _score(earlier, findings) >= NEARLY_BEST * _score(best, findings):
-            best = earlier
     return replace(best, try_first=_offer_resize(state, best.draft, findings))
 
 

@@ -45,6 +45,8 @@ _SPARE_MEMORY: Final = 0.1
 _THREAD_VARIABLES: Final = ("GOMAXPROCS", "OMP_NUM_THREADS", "RAYON_NUM_THREADS", "TOKIO_WORKER_THREADS")
 _COUNT: Final = re.compile("[1-9][0-9]{0,3}")
 _ADVISOR: Final = "colocation-advisor"
+#: The scheduled jobs of the service, and what each does.
+_OWN_JOBS: Final = {"collect": "collect", "learn": "train"}
 
 
 class _CpuLoad(NamedTuple):
@@ -66,8 +68,8 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option | None:
     occurrence = next((each.worst for each in same_resource if each.worst), None)
     shares = {each.subject: 1.0 for each in same_resource}
     option = None
-    if _is_advisor(state, worst):
-        option = _name_own_settings(state, worst.aggressor, {each.subject: 1.0 for each in findings})
+    if is_advisor(state, worst):
+        option = _name_own_settings(state, findings)
     elif occurrence and find_main_origin(findings) == REREADING:
         option = _end_rereading(state, occurrence, shares)
     elif occurrence and worst.resource == SharedResource.MEMORY:
@@ -90,10 +92,11 @@ def is_defect(state: PlanState, findings: Sequence[Finding]) -> bool:
     worst = findings[0]
     if state.is_foreign(worst.subject.aggressor):
         return False
-    return is_leak(worst) or find_main_origin(findings) == REREADING or _is_advisor(state, worst)
+    return is_leak(worst) or find_main_origin(findings) == REREADING or is_advisor(state, worst)
 
 
-def _is_advisor(state: PlanState, finding: Finding) -> bool:
+def is_advisor(state: PlanState, finding: Finding) -> bool:
+    """Return whether the culprit of a slowdown has the advisor's name or label, which any tenant can imitate."""
     culprit = finding.subject.aggressor
     if not culprit or finding.kind is not ResourceKind.COMPUTE:
         return False
@@ -105,10 +108,42 @@ def _advise(state: PlanState, title: str, shares: Mapping[Subject, float], reaso
     return Option(ActionKind.RESTRAIN, title, Draft(state), shares, is_predicted=False, reason=reason)
 
 
-def _name_own_settings(state: PlanState, culprit: str, shares: Mapping[Subject, float]) -> Option:
-    title = "Let the advisor train less often (settings.schedule.learn), or limit its CPU (resources.limits.cpu)."
-    reason = f"{culprit} is the advisor itself. These are values of its chart; see also its values-small-nodes.yaml."
-    return replace(_advise(state, title, shares, reason), cost="New slowdowns are found later.", losers="The advisor")
+def _name_own_settings(state: PlanState, findings: Sequence[Finding]) -> Option:
+    culprit = findings[0].subject.aggressor
+    reason = f"{culprit} is the advisor itself."
+    jobs = list(_OWN_JOBS)
+    if seconds := _measure_own_jobs(state, findings):
+        jobs = [max(seconds, key=seconds.__getitem__)]
+        times = (f"colocate {job} for {format_duration(seconds[job])}" for job in seconds)
+        reason += f" While it did harm, it ran {join_names(times)}."
+    verbs = " and ".join(_OWN_JOBS[job] for job in jobs)
+    settings = " and ".join(f"settings.schedule.{job}" for job in jobs)
+    title = f"Let the advisor {verbs} less often ({settings})"
+    if limit := read_total(state.next_pod(culprit)["spec"]).limit:
+        reason += f" The settings are values of its chart. Its CPU is already limited to {format_cores(limit)}."
+    else:
+        title += ", or limit its CPU (resources.limits.cpu)"
+        reason += " The settings are values of its chart; see also its values-small-nodes.yaml."
+    option = _advise(state, f"{title}.", {each.subject: 1.0 for each in findings}, reason)
+    return replace(option, cost="New slowdowns are found later.", losers="The advisor")
+
+
+def _measure_own_jobs(state: PlanState, findings: Sequence[Finding]) -> dict[str, float]:
+    """Return the seconds for which each of the service's jobs ran in the incidents, or else in the whole period."""
+    labels = read_mapping(state.next_pod(findings[0].subject.aggressor), "metadata", "labels")
+    if labels.get("app.kubernetes.io/component", "writer") != "writer":  # Only the writer runs jobs.
+        return {}
+    report = state.findings
+    ids = {name for finding in findings for name in finding.incidents}
+    periods = {(each.start, each.last_seen) for each in report.incidents if each.id in ids}
+    if not periods and report.since and report.until:
+        periods = {(report.since, report.until)}
+    seconds = {}
+    for job, runs in state.own_runs.items():
+        overlaps = (min(run.until, end) - max(run.since, start) for run in runs for start, end in periods)
+        if total_s := sum(max(overlap.total_seconds(), 0.0) for overlap in overlaps):
+            seconds[job] = total_s
+    return seconds
 
 
 def _end_rereading(state: PlanState, occurrence: WorstOccurrence, shares: Mapping[Subject, float]) -> Option:
@@ -199,6 +234,8 @@ def _restrain_cpu(state: PlanState, waiting: Sequence[NoisyNeighbour]) -> Option
     load = _measure_cpu_load(state, waiting)
     if load is None or load.cores <= load.room:
         return None
+    measured_room = load.room
+    load = _keep_room(state, waiting, load)
     _check_may_slow_down(state, culprit)
     if load.cores <= _THREAD_CORES * load.pods * state.request_of(culprit):
         raise Blocked(f"{culprit} uses no more CPU than it requests")
@@ -219,12 +256,21 @@ def _restrain_cpu(state: PlanState, waiting: Sequence[NoisyNeighbour]) -> Option
     shares = {each.subject: relief * each.contention.wait_share for each in waiting if each.contention}
     reason = (
         f"It used {format_two_digits(load.cores)} cores on {load.node}, where the other pods leave room for"
-        f" {format_two_digits(load.room)}."
+        f" {format_two_digits(measured_room)}."
     )
-    option = _advise(state, f"Ask the owner of {culprit} to {task}.", shares, reason)
+    option = replace(_advise(state, f"Ask the owner of {culprit} to {task}.", shares, reason), room_cores=load.room)
     # Nothing shows how much of a slowdown on other nodes follows from the waiting on this one.
     is_predicted = not any(each.remote_slowdown for each in waiting)
     return _add_cost(replace(option, mechanism=mechanism, is_predicted=is_predicted), culprit, load.cores / cores)
+
+
+def _keep_room(state: PlanState, waiting: Sequence[NoisyNeighbour], load: _CpuLoad) -> _CpuLoad:
+    """Size the advice from the same room as before, unless that is off by more than the spare CPUs."""
+    for kept in state.list_kept_fixes(waiting):
+        room = kept.room_cores
+        if room and room < load.cores and abs(room - load.room) <= count_spare_cpus(max(room, load.room)):
+            return load._replace(room=room)
+    return load
 
 
 def _measure_cpu_load(state: PlanState, waiting: Sequence[NoisyNeighbour]) -> _CpuLoad | None:
@@ -307,6 +353,17 @@ def find_lower_parallelism(state: PlanState, finding: NoisyNeighbour) -> str:
     if parallelism and parallelism * load.cores / load.pods <= load.room:
         return f"a parallelism of {parallelism}"
     return ""
+
+
+def find_lower_limit(state: PlanState, finding: NoisyNeighbour) -> str:
+    """Like `find_lower_parallelism`, for a CPU limit. The room may have changed a little since it was advised."""
+    load = _measure_cpu_load(state, [finding]) if is_cpu_wait(finding) else None
+    if load is None or not state.cluster.has_manifest(finding.aggressor):
+        return ""
+    request, limit = read_total(state.next_pod(finding.aggressor)["spec"])
+    cores = limit * load.pods
+    fits = cores <= load.room + count_spare_cpus(cores) or limit <= request
+    return f"a CPU limit of {format_cores(limit)}" if fits and 0 < _THREAD_CORES * cores < load.cores else ""
 
 
 def _choose_cpu_limit(state: PlanState, culprit: str, load: _CpuLoad) -> float:
