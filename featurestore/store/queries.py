@@ -152,7 +152,7 @@ def read_run_starts(con: DuckDBPyConnection, cluster: str, source: str) -> tuple
 
 
 def read_job_runs(con: DuckDBPyConnection, cluster: str, since: datetime) -> dict[str, list[Period]]:
-    """Return when ``collect`` and ``learn`` have run since a time. A collection's entry for windows spans all of it."""
+    """Return when ``collect`` and ``learn`` have run since a time. The entry for windows spans a collection."""
     query = """
         SELECT source, started, finished FROM runs
         WHERE cluster = ? AND source IN ('windows', 'learn') AND finished > greatest(started, ?) ORDER BY started

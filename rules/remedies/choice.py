@@ -151,7 +151,7 @@ def choose_options(state: PlanState, group: Sequence[Finding]) -> list[Option]:
 def find_restraint(state: PlanState, group: Sequence[Finding]) -> tuple[Option | None, list[str]]:
     """Return the advice to restrain a problem's culprit if it is worthwhile, and a sentence for each obstacle."""
     restraint, reasons = _try_worthwhile(_RESTRAINT, state, group)
-    if restraint or not any(each.room_cores for each in state.list_kept_fixes(group)):
+    if restraint or all(each.room_cores is None for each in state.list_kept_fixes(group)):
         return restraint, reasons
     # The kept numbers may be the only obstacle.
     restraint, reasons = _try_worthwhile(_RESTRAINT, replace(state, kept=()), group)

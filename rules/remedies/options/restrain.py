@@ -254,10 +254,8 @@ def _restrain_cpu(state: PlanState, waiting: Sequence[NoisyNeighbour]) -> Option
         relief = 1 - cores / load.cores
         mechanism = "A limit helps only for the share of the time in which it throttles."
     shares = {each.subject: relief * each.contention.wait_share for each in waiting if each.contention}
-    reason = (
-        f"It used {format_two_digits(load.cores)} cores on {load.node}, where the other pods leave room for"
-        f" {format_two_digits(measured_room)}."
-    )
+    room = f"room for {format_two_digits(measured_room)}" if measured_room else "no room, so the node stays busy"
+    reason = f"It used {format_two_digits(load.cores)} cores on {load.node}, where the other pods leave {room}."
     option = replace(_advise(state, f"Ask the owner of {culprit} to {task}.", shares, reason), room_cores=load.room)
     # Nothing shows how much of a slowdown on other nodes follows from the waiting on this one.
     is_predicted = not any(each.remote_slowdown for each in waiting)
@@ -268,7 +266,7 @@ def _keep_room(state: PlanState, waiting: Sequence[NoisyNeighbour], load: _CpuLo
     """Size the advice from the same room as before, unless that is off by more than the spare CPUs."""
     for kept in state.list_kept_fixes(waiting):
         room = kept.room_cores
-        if room and room < load.cores and abs(room - load.room) <= count_spare_cpus(max(room, load.room)):
+        if room is not None and room < load.cores and abs(room - load.room) <= count_spare_cpus(max(room, load.room)):
             return load._replace(room=room)
     return load
 
@@ -374,10 +372,11 @@ def _choose_cpu_limit(state: PlanState, culprit: str, load: _CpuLoad) -> float:
         raise Blocked(f"it could not be checked whether {culprit} is autoscaled")
     _check_limit_stays(state, culprit, "cpu")
     fitting = [value for value in ROUND_VALUES if value * load.pods <= load.room]
-    if not fitting:
-        raise Blocked(f"the other pods alone fill {load.node}")
     request, present_limit = read_total(spec)
-    limit = max(fitting[-1], request)
+    # Even where the other pods leave no room, a limit at the request removes the culprit's part of the shortage.
+    limit = max([*fitting, request])
+    if not limit:
+        raise Blocked(f"the other pods alone fill {load.node}, and {culprit} has no CPU request")
     if 0 < present_limit <= limit:
         raise Blocked(f"{culprit} already has a CPU limit of {format_cores(present_limit)}")
     return limit

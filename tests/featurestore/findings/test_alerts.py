@@ -180,3 +180,13 @@ def test_the_limit_on_series_keeps_the_worst_alert_of_every_namespace() -> None:
         ("a", "critical"),
         ("b", "critical"),
     ]
+
+
+def test_a_slowdown_by_the_advisor_alerts_only_its_own_namespace_and_names_no_victim() -> None:
+    findings = add_problems(Findings(findings=[SLOW]))
+    loss = to_loss_table(cut_loss(HOUR_OF_DELAY.build(), Period(at(-120), at(0))))
+    alerts = update_alerts(findings, [], loss, [], AlertOptions(at(0), own_namespace="batch"), own_workloads=[HOG])
+    document = encode_plan(replace(findings, alerts=alerts))
+    [labels] = list_alert_labels(snapshot(UNTIL, {"plans": [{"cluster": "c1", "document": document}]}), limit=1)
+    assert (labels["victim_namespace"], labels["finding"]) == ("batch", SLOW.problem_id)
+    assert "shop" not in repr(labels)

@@ -6,13 +6,16 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pytest
+from msgspec.structs import replace
 
+from colocation_advisor.report.problems import outline_problems
 from featurestore.findings.measurements import History
-from featurestore.findings.ranking import Evidence
+from featurestore.findings.problems.grouping import add_problems
+from featurestore.findings.ranking import Evidence, shorten_names
 from featurestore.findings.relief import measure_load_test
-from featurestore.records.finding_parts import Harm
+from featurestore.records.finding_parts import ActionKind, FindingState, Harm, Severity
 from featurestore.records.findings import Dependency, Findings
-from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentVictim, SharedResource
+from featurestore.records.incidents import HarmKind, Incident, IncidentConsumer, IncidentVictim, SharedResource
 from jobs.history.assessment import AssessmentOptions, assess
 from pipeline.records import Period
 from tests.support.assessments import NO_API, list_incident_findings
@@ -45,8 +48,8 @@ def record(minutes: int, web_ms: float, front_ms: float = 40) -> pa.Table:
     return pa.Table.from_pandas(pd.concat(pods), preserve_index=False)
 
 
-def assess_until(minutes: int, web_ms: float, previous: Findings | None = None) -> Findings:
-    evidence = Evidence(incidents=[BURST], period=Period(BEGIN, BEGIN + minutes * MINUTE))
+def assess_until(minutes: int, web_ms: float, previous: Findings | None = None, *later: Incident) -> Findings:
+    evidence = Evidence(incidents=[BURST, *later], period=Period(BEGIN, BEGIN + minutes * MINUTE))
     return assess(evidence, record(minutes, web_ms), AssessmentOptions(read_state=NO_API, previous=previous))
 
 
@@ -64,3 +67,25 @@ def test_a_caller_counts_if_it_inherited_most_of_its_delay(inherited_s, expected
     history = History(record(35, 55, 85), [HOG, WEB, FRONT])
     test = measure_load_test(finding, [caller], [BURST], history, BEGIN + 20 * MINUTE)
     assert (test.relief.workload, test.relief.remaining) == pytest.approx(expected)
+
+
+def test_the_promise_and_the_result_outlive_a_change_that_has_failed() -> None:
+    before = assess_until(15, 85)
+    title = "Set a CPU limit of 500m."
+    advice = replace(before.plan[0], kind=ActionKind.RESTRAIN, title=title, gain_share=0.5)
+    changed = assess_until(32, 85, replace(before, plan=[advice]))
+    again = replace(BURST, start=BEGIN + 30 * MINUTE, end=None, last_seen=BEGIN + 36 * MINUTE)
+    failed = assess_until(36, 85, changed, again)
+    assert failed.findings[0].change is None
+    [card] = outline_problems(failed, shorten_names(failed))
+    assert 'Promised: 50 % less harm, for "Set a CPU limit of 500m".' in card.status
+    assert "25 % less delay; web took 100 → 85 ms" in card.status
+
+
+@pytest.mark.parametrize(("request_s", "state"), [(90, "active"), (110, "changed")])
+def test_a_problem_is_changed_only_if_most_of_its_harm_is(request_s, state) -> None:
+    [pair] = list_incident_findings([BURST])
+    changed = replace(pair, state=FindingState.CHANGED, severity=Severity.CRITICAL, harm=Harm(request_s=request_s))
+    untouched = replace(pair, victim=FRONT, harm=Harm(request_s=100))
+    [problem] = add_problems(Findings(findings=[changed, untouched])).problems
+    assert (problem.findings[0], problem.state) == (changed.id, state)

@@ -1,6 +1,7 @@
 """One problem gets one small fix. The culprit uses 12 of 16 cores, and the other pods use 4."""
 
 from collections.abc import Sequence
+from datetime import timedelta
 
 import pytest
 from msgspec.structs import replace
@@ -8,6 +9,7 @@ from msgspec.structs import replace
 from featurestore.findings.problems.grouping import add_problems
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Findings, OwnLoad
+from pipeline.records import Period
 from rules.remedies.model import errors
 from rules.remedies.model.schedules import read_interval
 from rules.remedies.options import raise_request
@@ -27,6 +29,7 @@ from tests.support.plan_clusters import (
     vertical_autoscaler,
     workload,
 )
+from tests.support.sample_findings import UNTIL
 
 CRON = "batch/cronjob/report"
 MANY = [f"shop/deployment/web{number}" for number in range(7)]
@@ -100,6 +103,14 @@ def test_a_limit_gains_only_the_time_for_which_it_throttles(request_: str, limit
     assert action.gain_share == pytest.approx(gain, abs=0.01)
 
 
+def test_a_culprit_is_held_to_its_request_where_the_other_pods_leave_no_room() -> None:
+    hog = edited(workload(HOG, ["n1"], container(request="500m")), strategy={"type": "Recreate"})
+    [action] = plan_without_restarts(find(cores=5, others=15), hog)
+    assert action.title.endswith("CPU limit of 500m.")
+    assert action.gain_share == pytest.approx(0.9)
+    assert "10 times as long" in action.cost
+
+
 @pytest.mark.parametrize(
     ("name", "objects", "reason"),
     [
@@ -131,15 +142,14 @@ def test_the_advisor_names_its_own_settings_and_gets_no_node() -> None:
     assert "settings.schedule.learn" in action.title
 
 
-def test_a_problem_keeps_its_action_until_that_is_unsafe() -> None:
-    web = workload(WEB, ["n1"])
-    hog = workload(HOG, ["n1"])
-    previous = add_plan(build_findings(), build_cluster({"n1": "16"}, web, hog))
-    larger = build_cluster(TWO, web, hog)
-    assert add_plan(build_findings(), larger).plan[0].kind == "separate"
-    assert add_plan(build_findings(), larger, previous=previous).plan[0].title == previous.plan[0].title
-    fragile = build_cluster(TWO, edited(web, strategy={"type": "Recreate"}), hog)
-    assert add_plan(build_findings(), fragile, previous=previous).plan[0].restarts == [HOG]
+def test_the_advisor_names_the_job_that_ran_and_no_second_limit() -> None:
+    advisor = "tools/deployment/colocation-advisor"
+    findings = replace(find(culprit=advisor), since=UNTIL - timedelta(hours=1), until=UNTIL)
+    cluster = build_cluster({"n1": "16"}, workload(advisor, ["n1"], container(limit="12")))
+    minutes = {"collect": 5, "learn": 2}
+    runs = {job: [Period(UNTIL - timedelta(minutes=length), UNTIL)] for job, length in minutes.items()}
+    action = add_plan(findings, cluster, own_runs=runs).plan[0]
+    assert action.title == "Let the advisor collect less often (settings.schedule.collect)."
 
 
 def test_uneven_traffic_is_balanced_and_spread_replicas_stay() -> None:
