@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from featurestore.findings.course import Course
 from featurestore.findings.relief import LoadTest
-from featurestore.records.finding_parts import Action, ActionKind, Attempt, ChangeKind, KnownChange, Promise
-from featurestore.records.findings import Finding
+from featurestore.records.finding_parts import ActionKind, Attempt, ChangeKind, KnownChange, Promise
+from featurestore.records.findings import Finding, Findings
 
 _SEPARATIONS: Final = (ActionKind.SEPARATE, ActionKind.DEDICATE_NODES, ActionKind.BATCH_POOL, ActionKind.DRAIN_NODE)
 #: The kinds of actions that change each setting.
@@ -24,15 +24,19 @@ _KINDS: Final = {
 }
 
 
-def list_promises(earlier: Finding | None, plan: Sequence[Action]) -> list[Promise]:
-    """Return the last promise of each kind, given a finding of an earlier result and that result's plan."""
-    if earlier is None:
-        return []
-    by_kind = {promise.kind: promise for promise in earlier.promises}
-    for action in reversed(plan):
-        if action.is_fix and action.gain_share and earlier.id in action.finding_ids:
-            by_kind[action.kind] = Promise(action.kind, action.title, action.gain_share)
-    return list(by_kind.values())
+def list_promises(result: Findings) -> dict[str, list[Promise]]:
+    """Return the last promise of each kind by the ID of each finding, given an earlier result with its plan."""
+    problems = {finding.id: finding.problem_id for finding in result.all_causes}
+    promises = {each.id: {promise.kind: promise for promise in each.promises} for each in result.all_causes}
+    for action in reversed(result.plan):
+        ids = [name for name in action.finding_ids if name in problems]
+        if not (action.is_fix and action.gain_share):
+            continue
+        for name in ids:
+            # The share is that of the first finding's problem, although the action may help with others too.
+            if problems[name] == problems[ids[0]]:
+                promises[name][action.kind] = Promise(action.kind, action.title, action.gain_share)
+    return {name: list(by_kind.values()) for name, by_kind in promises.items()}
 
 
 def find_attempt(

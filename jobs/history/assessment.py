@@ -252,6 +252,7 @@ def _add_states(
     earlier_by_id = {finding.id: finding for finding in last_result.all_causes}
     courses = read_courses(findings, evidence, earlier_by_id)
     state = build_state(findings, cluster, history.memory_peaks)
+    promises = list_promises(last_result)
     callers = group_callers(link_dependencies(findings))
 
     def find_change(
@@ -275,7 +276,7 @@ def _add_states(
             measured, change = find_change(finding, course, earlier, scanned)
         inputs = retest.RetestInputs(course, history, evidence.incidents, change, earlier, scanned)
         result = retest.run_retest(measured, inputs, partial(is_kept_apart, state))
-        measured = replace(measured, promises=list_promises(earlier, last_result.plan))
+        measured = replace(measured, promises=promises.get(finding.id, []))
         attempt = find_attempt(measured, change, course, earlier)
         test = None
         is_proven = read_proof(earlier) is not None and result is not None and result.verdict is FixVerdict.FIXED

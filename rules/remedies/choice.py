@@ -102,6 +102,7 @@ _LOSES_DATA: Final = 0.5
 _UNCHECKED: Final = 0.15
 #: A kept change is enough while it removes this part of the share of the harm that it removed at first.
 _STILL_ENOUGH: Final = 0.75
+_WAS_KEPT: Final = "This fix is still safe and enough, so the others are shown as they were when it was chosen."
 _AFTER_RESTRAINT: Final = "If the owner follows the step before, this one may not be needed."
 
 
@@ -165,6 +166,8 @@ def _keep_change(state: PlanState, group: Sequence[Finding]) -> Option | None:
     if kept is None or kept.remedy not in remedies:
         return None
     action = kept.action
+    if any(each.nodes for each in action.options[:1]):  # Nobody should pay for nodes once a free fix is possible.
+        return None
     resolved = [finding for finding in group if finding.id in action.finding_ids]
     option, _ = try_remedy(remedies[kept.remedy], replace(state, followed_plan=[action]), resolved)
     if option is None:
@@ -186,7 +189,7 @@ def _keep_change(state: PlanState, group: Sequence[Finding]) -> Option | None:
         option,
         draft=replace(draft, state=replace(draft.state, followed_plan=state.followed_plan)),
         compared=[chosen, *action.options[1:-1], nothing],
-        rejected=action.rejected,
+        rejected=[_WAS_KEPT, *action.rejected],
         is_inseparable=action.is_inseparable,
     )
 

@@ -123,7 +123,7 @@ def _find_remedy(state: PlanState, finding: Finding, measured: KnownChange | Non
         return new_settings("The victim now requests {} CPU, and the aggressor {}.".format(*requests))
     if setting := find_lower_parallelism(state, finding) or find_lower_limit(state, finding):
         return replace(new_settings(f"The aggressor now has {setting}."), is_restraint=True)
-    if measured and _has_left_culprit(state, finding):  # Further changes could not be tested either.
+    if measured and state.has_left_culprit(finding):  # Further changes could not be tested either.
         return new_settings("")
     settings = measured.settings if measured else {}
     if reserved := _list_new_reservations(state, finding, settings):
@@ -216,15 +216,6 @@ def _list_new_reservations(
         return {} if still_meet else covering
     overfull = list_overfull_nodes(state.cluster, finding.victim, state.memory_peaks, state.usable_memory)
     return raised if overfull else covering
-
-
-def _has_left_culprit(state: PlanState, finding: NoisyNeighbour) -> bool:
-    """Return whether the victim of a slowdown and a culprit that stays on its nodes both run, but never together."""
-    cluster = state.cluster
-    if finding.kind is not ResourceKind.COMPUTE or is_batch(finding.aggressor) or is_batch(finding.victim):
-        return False
-    are_running = bool(cluster.pods_of(finding.victim) and cluster.pods_of(finding.aggressor))
-    return are_running and not cluster.find_shared_nodes(finding.victim, [finding.aggressor])
 
 
 def _has_left_node(state: PlanState, finding: SlowNode | SlowReplica) -> bool:

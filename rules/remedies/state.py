@@ -139,6 +139,13 @@ class PlanState:
             return usage.pods
         return 1
 
+    def has_left_culprit(self, finding: NoisyNeighbour) -> bool:
+        """Return whether both sides of a slowdown run, but on different nodes. Batch work moves with each run."""
+        if finding.kind is not ResourceKind.COMPUTE or is_batch(finding.aggressor) or is_batch(finding.victim):
+            return False
+        are_running = bool(self.cluster.pods_of(finding.victim) and self.cluster.pods_of(finding.aggressor))
+        return are_running and not self.cluster.find_shared_nodes(finding.victim, [finding.aggressor])
+
     def list_caused_by(self, aggressor: str) -> list[NoisyNeighbour]:
         """Return the findings against an aggressor, including the resolved ones."""
         return [each for each in self.findings.findings if each.aggressor == aggressor]

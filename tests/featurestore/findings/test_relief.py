@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from colocation_advisor.report.problems import outline_problems
 from featurestore.findings.measurements import History
-from featurestore.findings.problems.grouping import add_problems
+from featurestore.findings.problems.grouping import add_problems, list_problems
 from featurestore.findings.ranking import Evidence, shorten_names
 from featurestore.findings.relief import measure_load_test
-from featurestore.records.finding_parts import ActionKind, FindingState, Harm, Severity
+from featurestore.records.finding_parts import Action, ActionKind, FindingState, Harm, Severity
 from featurestore.records.findings import Dependency, Findings
 from featurestore.records.incidents import HarmKind, Incident, IncidentConsumer, IncidentVictim, SharedResource
 from jobs.history.assessment import AssessmentOptions, assess
@@ -72,12 +72,13 @@ def test_a_caller_counts_if_it_inherited_most_of_its_delay(inherited_s, expected
 def test_the_promise_and_the_result_outlive_a_change_that_has_failed() -> None:
     before = assess_until(15, 85)
     title = "Set a CPU limit of 500m."
-    advice = replace(before.plan[0], kind=ActionKind.RESTRAIN, title=title, gain_share=0.5)
+    ids = [before.findings[0].id]
+    advice = Action(kind=ActionKind.RESTRAIN, title=title, reason="", victims=[WEB], finding_ids=ids, gain_share=0.5)
     changed = assess_until(32, 85, replace(before, plan=[advice]))
     again = replace(BURST, start=BEGIN + 30 * MINUTE, end=None, last_seen=BEGIN + 36 * MINUTE)
     failed = assess_until(36, 85, changed, again)
     assert failed.findings[0].change is None
-    [card] = outline_problems(failed, shorten_names(failed))
+    [card] = outline_problems(failed, shorten_names(failed), list_problems(failed, failed.findings))
     assert 'Promised: 50 % less harm, for "Set a CPU limit of 500m".' in card.status
     assert "25 % less delay; web took 100 → 85 ms" in card.status
 

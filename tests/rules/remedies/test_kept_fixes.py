@@ -7,10 +7,11 @@ import pytest
 from msgspec.structs import replace
 
 from featurestore.findings.published import encode_plan
-from featurestore.records.finding_parts import Severity
+from featurestore.records.finding_parts import Attempt, Severity
 from featurestore.records.findings import Findings
 from rules.remedies import plan
 from rules.remedies.model.cluster import Cluster
+from rules.remedies.options import raise_request
 from tests.support.assessments import judge_and_plan
 from tests.support.plan_clusters import (
     HOG,
@@ -23,6 +24,7 @@ from tests.support.plan_clusters import (
     usage,
     workload,
 )
+from tests.support.sample_findings import UNTIL
 
 CART = "shop/deployment/cart"
 CRON = "batch/cronjob/report"
@@ -102,7 +104,7 @@ def test_a_fix_stays_although_a_better_one_has_become_possible(first) -> None:
 
 
 def test_a_request_keeps_its_value_while_that_is_enough(first) -> None:
-    busier = replace(FINDINGS, cpu_usage=[usage(WEB, 0.08), usage(HOG, 0.8)])
+    busier = replace(FINDINGS, cpu_usage=[usage(WEB, 0.2), usage(HOG, 0.8)])
     assert publish(busier, ONE_NODE).plan[0].title != first.plan[0].title
     assert publish(busier, ONE_NODE, first).plan[0].title == first.plan[0].title
 
@@ -119,22 +121,30 @@ def starve(others: float) -> Findings:
     return replace(findings, cpu_usage=[findings.cpu_usage[0], hog])
 
 
-@pytest.mark.parametrize(("others", "fresh", "kept"), [(0.25, "400m", "500m"), (0.45, "200m", "200m")])
+@pytest.mark.parametrize(("others", "fresh", "kept"), [(0.3, "350m", "400m"), (0.45, "200m", "200m")])
 def test_a_restraint_stays_first_and_keeps_its_limit_while_that_nearly_fits(others, fresh, kept) -> None:
     fragile = edited(SERVER, strategy={"type": "Recreate"})
-    previous = publish(starve(0.15), build_cluster({"n1": "1"}, fragile, workload(CRON, [])))
+    previous = publish(starve(0.2), build_cluster({"n1": "1"}, fragile, workload(CRON, [])))
     assert (
         publish(starve(others), build_cluster({"n1": "1"}, fragile, workload(CRON, [])))
         .plan[0]
         .title.endswith(f"limit of {fresh}.")
     )
     larger = build_cluster({"n1": "1", "n2": "1"}, SERVER, workload(CRON, []))
+    assert publish(starve(others), larger).plan[0].kind == "separate"
     restraint, fallback = publish(starve(others), larger, previous).plan
     assert restraint.title.endswith(f"limit of {kept}.")
-    assert fallback.changes
+    assert fallback.kind == "separate"
 
 
 def test_no_further_step_follows_before_an_advised_limit_is_tested() -> None:
     cluster = build_cluster({"n1": "1", "n2": "1"}, SERVER, workload(CRON, [], container(limit="500m")))
     result = judge_and_plan(starve(0.15), cluster)
     assert (result.findings[0].state, result.plan) == ("changed", [])
+
+
+def test_a_victim_that_has_left_with_its_new_request_is_not_asked_for_more() -> None:
+    spread = build_cluster(TWO, workload(WEB, ["n2"]), CULPRIT)
+    state = plan.build_state(FINDINGS, spread)
+    assert raise_request.propose(state, [PAIR]).draft.changes
+    assert raise_request.propose(state, [replace(PAIR, attempt=Attempt(UNTIL))]) is None
