@@ -31,7 +31,7 @@ from pipeline.formats import format_duration, format_share
 
 #: A proof needs this many seconds of the returned load, or `_TESTED_SHARE` of the time for which it did harm.
 _TEST_S: Final = 300.0
-_TESTED_SHARE: Final = 2 / 3
+_TESTED_SHARE: Final = 0.5
 
 
 class LoadTest(NamedTuple):
