@@ -128,12 +128,15 @@ def _sum_usage(culprit: pd.DataFrame, resource: str) -> pd.DataFrame:
 def _select_harmful(
     places: pd.DataFrame, victim: pd.DataFrame, finding: NoisyNeighbour, occurrences: Sequence[Incident]
 ) -> pd.DataFrame:
-    """Return the culprit's places in the incidents or, without any, those in which it was busy next to the victim."""
+    """Return the places in which the culprit was busy next to the victim. If it had incidents, only those count."""
     shared = places[places["place"].isin(victim["place"])]
     in_incidents = select_periods(shared, [(each.start, each.last_seen) for each in occurrences])
     if len(in_incidents) or finding.reference is None:
-        return in_incidents
-    return shared[~Load.AGGRESSOR_RATE.is_too_low(shared["usage"].fillna(0), finding.reference.busy_level)]
+        shared = in_incidents
+        busy_level = shared["usage"].quantile(0.75)  # An incident includes the short pauses between its bursts.
+    else:
+        busy_level = finding.reference.busy_level
+    return shared[~Load.AGGRESSOR_RATE.is_too_low(shared["usage"].fillna(0), busy_level)]
 
 
 def _count_seconds(places: pd.DataFrame) -> float:
