@@ -45,7 +45,7 @@ class ActionKind(StrEnum):
     ADD_NODES = "add_nodes"
     BATCH_POOL = "batch_pool"
     DRAIN_NODE = "drain_node"
-    #: Advice to the culprit's owner, which never has a command.
+    #: Advice to the culprit's owner, which may have `Action.proposals`, but never has a command.
     RESTRAIN = "restrain"
     BALANCE_TRAFFIC = "balance_traffic"
     REDUCE_USAGE = "reduce_usage"
@@ -492,6 +492,22 @@ class HelmValues(msgspec.Struct, frozen=True):
     check_command: str = ""
 
 
+class Edit(msgspec.Struct, frozen=True):
+    """One field that a change sets, in words for a reader.
+
+    Attributes:
+        workload: The workload or its autoscaler, as ``namespace/kind/name``, or a function.
+        field: Such as "CPU request". It names the container if the pod has several.
+        old: The present value, or "none".
+        new: The value after the change.
+    """
+
+    workload: str
+    field: str
+    old: str
+    new: str
+
+
 class Change(msgspec.Struct, frozen=True):
     """One change to an object.
 
@@ -507,6 +523,7 @@ class Change(msgspec.Struct, frozen=True):
         helm: The same change as Helm values, if Helm renders the workload. They include its autoscaler's change.
         pod_resources: The totals of a pod that change, such as ``cpu_request`` in cores or ``memory_limit`` in bytes.
         manifest: A new object to review and create, such as a NodePool of Karpenter.
+        edits: The fields that it sets. A restart or a change to nodes has none.
     """
 
     target: str
@@ -518,6 +535,7 @@ class Change(msgspec.Struct, frozen=True):
     helm: HelmValues | None = None
     pod_resources: dict[str, float] = {}
     manifest: dict[str, Any] | None = None
+    edits: list[Edit] = []
 
 
 class Alternative(msgspec.Struct, frozen=True):
@@ -571,6 +589,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
         finding_ids: The ids of all findings that it resolves, including other causes.
         alternatives: The actions of other plans that resolve some of the same findings with other changes.
         is_inseparable: Whether moving the victims and moving the aggressor were both tried and rejected.
+        is_dead_end: Whether it only says that no safe change was found.
         gain_s_per_day: The request time that it is expected to recover, or None if that is unknown.
         wait_gain_s_per_day: The same for waiting. The two overlap, and must not be added.
         gain_share: That time as a share of the whole harm of its problem, or None if no share is predicted.
@@ -578,6 +597,8 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
         reserved_cores: The change in the CPU that the cluster reserves.
         restarts: The workloads whose pods restart.
         changes: The changes, in the order in which to apply them.
+        proposals: For a restraint, the changes that the culprit's owner is asked to review. They have no command,
+            and the rest of the plan does not count on them.
         try_first: An in-place resize of one pod, which tests the remedy without a restart.
         options: The options that were compared, this action's first. It is empty for most advice.
         risks: What can go wrong after the changes.
@@ -597,6 +618,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     finding_ids: list[str] = []
     alternatives: list[Alternative] = []
     is_inseparable: bool = False
+    is_dead_end: bool = False
     gain_s_per_day: float | None = None
     wait_gain_s_per_day: float | None = None
     gain_share: float | None = None
@@ -604,6 +626,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     reserved_cores: float = 0.0
     restarts: list[str] = []
     changes: list[Change] = []
+    proposals: list[Change] = []
     try_first: Change | None = None
     options: list[ComparedOption] = []
     risks: list[str] = []
@@ -614,6 +637,10 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     def is_fix(self) -> bool:
         """Whether it says what to change, and not merely what to look into."""
         return bool(self.changes) or self.kind is ActionKind.RESTRAIN
+
+    def list_edits(self) -> list[Edit]:
+        """Return the fields that its changes or its proposals set, in order. Mere advice has none."""
+        return [edit for change in (*self.changes, *self.proposals) for edit in change.edits]
 
 
 class FindingOutcome(msgspec.Struct, frozen=True, kw_only=True):

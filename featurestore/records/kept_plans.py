@@ -13,6 +13,7 @@ class KeptAction(msgspec.Struct, frozen=True, kw_only=True):
         remedy: The name of the remedy that proposed it, or "".
         share: The share of its problem's harm that it removed when it was first chosen.
         stalls: Whether later rollouts were expected to stall.
+        topic: For advice, what it points to. The plan lists the same advice once.
         room_cores: For a restraint of CPU, the room on the node from which its numbers follow.
     """
 
@@ -20,6 +21,7 @@ class KeptAction(msgspec.Struct, frozen=True, kw_only=True):
     remedy: str = ""
     share: float = 0.0
     stalls: bool = False
+    topic: tuple[str, ...] = ()
     room_cores: float | None = None
 
 
@@ -46,5 +48,5 @@ class PlanEntry(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_changes(self) -> bool:
-        """Whether it changes the cluster on which the later entries were planned."""
-        return any(each.action.changes for each in self.actions)
+        """Whether it has changes or proposals, which build on those of the earlier entries."""
+        return any(each.action.changes or each.action.proposals for each in self.actions)

@@ -10,7 +10,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from featurestore.records.finding_parts import Action, ActionKind, ComparedOption, ContentionKind, FindingState
+from featurestore.records.finding_parts import (
+    Action,
+    ActionKind,
+    Change,
+    ComparedOption,
+    ContentionKind,
+    FindingState,
+)
 from featurestore.records.findings import NoisyNeighbour
 from featurestore.records.incidents import SharedResource
 from featurestore.records.shortage_wording import SHORTAGE_WORDING
@@ -77,7 +84,8 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
         reason = option.reason or _explain(state, neighbours)
     if neighbours and option.kind not in (ActionKind.BATCH_POOL, ActionKind.ADD_NODES, ActionKind.RESTRAIN):
         notes += _list_warnings(state, option, neighbours)
-    for finding in incidents if option.kind is not ActionKind.RESTRAIN else ():
+    ends_usage = option.kind in (ActionKind.RESTRAIN, ActionKind.RAISE_LIMIT)
+    for finding in () if ends_usage else incidents:
         if finding.resource in SHORTAGE_WORDING and (advice := SHORTAGE_WORDING[finding.resource].advice):
             notes.append(advice.format(state.describe(finding.aggressor)))
     notes += [note for each in incidents for note in list_memory_notes(state, each)]
@@ -85,7 +93,7 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
     mechanism = option.mechanism or _MECHANISMS.get(option.kind, "")
     changes = list(draft.changes)
     if option.kind is ActionKind.SEPARATE:  # Only these name other workloads.
-        changes = [replace(change, summary=shorten(change.summary)) for change in changes]
+        changes = [_shorten_change(state, change) for change in changes]
     return Action(
         id=action_id,
         kind=option.kind,
@@ -96,6 +104,7 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
         findings=[each.rank for each in neighbours if each.rank],
         finding_ids=[each.subject.id for each in resolved],
         is_inseparable=option.is_inseparable,
+        is_dead_end=option.is_dead_end,
         gain_s_per_day=chosen.gain_s_per_day,
         wait_gain_s_per_day=wait_gain_s or None,
         gain_share=chosen.gain_share,
@@ -103,12 +112,18 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
         reserved_cores=round(draft.reserved_cores, 3),
         restarts=list(dict.fromkeys(draft.restarts)),
         changes=changes,
+        proposals=list(option.proposals),
         try_first=option.try_first,
         options=[replace(each, title=shorten(each.title), losers=shorten(each.losers)) for each in option.compared],
         risks=list(map(shorten, risks)),
         notes=list(map(shorten, dict.fromkeys(notes))),
         rejected=list(map(shorten, dict.fromkeys(option.rejected))),
     )
+
+
+def _shorten_change(state: PlanState, change: Change) -> Change:
+    edits = [replace(edit, new=_shorten_names(state, edit.new)) for edit in change.edits]
+    return replace(change, summary=_shorten_names(state, change.summary), edits=edits)
 
 
 def _shorten_names(state: PlanState, text: str) -> str:

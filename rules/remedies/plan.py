@@ -7,7 +7,7 @@ any load hurts, a forecast first answers all findings that follow the load at on
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -39,7 +39,7 @@ from rules.remedies.options import (
     rebalance,
     restrain,
 )
-from rules.remedies.prerequisites import Step, find_prerequisites
+from rules.remedies.prerequisites import Step, find_prerequisites, find_repeated_steps
 from rules.remedies.state import (
     Option,
     PlanState,
@@ -149,10 +149,10 @@ def _relate_to_teams(state: PlanState, action: Action, team_plans: Mapping[str, 
             if any(each.id == action.id for each in other.alternatives):
                 alternatives.append(Alternative(other.id, team, is_recommended=not action.changes))
                 victims += [state.short_names.get(name, name) for name in other.victims]
-    if alternatives and not action.changes and advice.DEAD_END in action.title:
+    if alternatives and action.is_dead_end:
         teams = join_names(each.namespace for each in alternatives)
         title = f"Follow the plan of the namespace {teams}, which has a change for {join_names(victims)}."
-        action = structs.replace(action, title=title, notes=[_UNCHECKED_TOGETHER, *action.notes])
+        action = structs.replace(action, title=title, is_dead_end=False, notes=[_UNCHECKED_TOGETHER, *action.notes])
     return structs.replace(action, alternatives=alternatives)
 
 
@@ -270,7 +270,7 @@ class _Plan:
         self._unrecorded: list[KeptAction] = []
         self._new_ranks: dict[int, int] = {}
         self._actions: list[Action] = []
-        self._postponed: list[Action] = []
+        self._postponed: dict[Hashable, Action] = {}
         self._steps: list[Step] = []
 
     def add(self, cause: str, option: Option, findings: Sequence[Finding] = ()) -> None:
@@ -286,7 +286,10 @@ class _Plan:
         by_id = {each.id: each for each in (*findings, *self.state.unresolved)}
         state = replace(self.state, unresolved=list(by_id.values()))
         action = build_action(state, option, identify_action(option.kind, state.team + cause, self._list_ids()))
-        required = find_prerequisites(self._initial, self._steps, option.draft) if action.changes else []
+        if action.changes:
+            required = find_prerequisites(self._initial, self._steps, option.draft)
+        else:
+            required = find_repeated_steps(self._steps, action.proposals)
         is_urgent = is_disruptive(state.unresolved[0]) and option.kind is not ActionKind.PLAN_AGAIN
         if action.is_fix or is_urgent:
             action = structs.replace(action, rank=len(self._actions) + 1, requires=required)
@@ -295,6 +298,7 @@ class _Plan:
             remedy=option.remedy,
             share=self._find_first_share(action) or option.measure_share(findings),
             stalls=option.draft.has_avoidable_stall,
+            topic=option.topic,
             room_cores=option.room_cores,
         )
         self._append(kept)
@@ -337,10 +341,10 @@ class _Plan:
         if kept.action.rank:
             self._actions.append(kept.action)
         else:
-            _postpone(self._postponed, kept.action)
+            self._postpone(kept.action, kept.topic)
 
     def _list_ids(self) -> set[str]:
-        return {action.id for action in self._actions + self._postponed}
+        return {action.id for action in (*self._actions, *self._postponed.values())}
 
     def _find_first_share(self, action: Action) -> float:
         """Return the share with which the same fix was first chosen, so that it cannot dwindle in small steps."""
@@ -354,7 +358,17 @@ class _Plan:
 
     def list_actions(self) -> list[Action]:
         """Return all actions with their ranks."""
-        return [structs.replace(each, rank=rank) for rank, each in enumerate(self._actions + self._postponed, 1)]
+        actions = [*self._actions, *self._postponed.values()]
+        return [structs.replace(each, rank=rank) for rank, each in enumerate(actions, 1)]
+
+    def _postpone(self, action: Action, topic: tuple[str, ...]) -> None:
+        """Append advice, or extend the same earlier advice, which a team gets for each of a victim's aggressors."""
+        key = (action.kind, topic or action.id, frozenset(action.victims))
+        if earlier := self._postponed.get(key):
+            fields = ("findings", "finding_ids", "notes", "rejected")
+            joined = {name: list(dict.fromkeys(getattr(earlier, name) + getattr(action, name))) for name in fields}
+            action = structs.replace(earlier, **joined)
+        self._postponed[key] = action
 
 
 def _resolve_load(plan: _Plan) -> None:
@@ -440,17 +454,6 @@ def _list_options(state: PlanState, group: Sequence[Finding]) -> list[Option]:
         options.append(further)
         has_removed_most = True
     return options
-
-
-def _postpone(postponed: list[Action], action: Action) -> None:
-    """Append advice, or extend the same earlier advice, which a team gets for each of a victim's aggressors."""
-    for position, earlier in enumerate(postponed):
-        if earlier.title == action.title and set(earlier.victims) == set(action.victims):
-            fields = ("findings", "finding_ids", "notes", "rejected")
-            joined = {name: list(dict.fromkeys(getattr(earlier, name) + getattr(action, name))) for name in fields}
-            postponed[position] = structs.replace(earlier, **joined)
-            return
-    postponed.append(action)
 
 
 def _merge(findings: Findings, others: Findings) -> Findings:

@@ -134,6 +134,7 @@ def test_a_restraint_stays_first_and_keeps_its_limit_while_that_nearly_fits(othe
     assert publish(starve(others), larger).plan[0].kind == "separate"
     restraint, fallback = publish(starve(others), larger, previous).plan
     assert restraint.title.endswith(f"limit of {kept}.")
+    assert [edit.new for edit in restraint.list_edits()] == [kept]
     assert fallback.kind == "separate"
 
 
