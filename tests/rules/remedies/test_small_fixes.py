@@ -148,7 +148,7 @@ def test_the_advisor_names_its_own_settings_and_gets_no_node() -> None:
 
 def test_the_advisor_names_the_job_that_ran_and_no_second_limit() -> None:
     advisor = "tools/deployment/colocation-advisor"
-    findings = replace(find(culprit=advisor), since=UNTIL - timedelta(hours=1), until=UNTIL)
+    findings = replace(find_hog(culprit=advisor), since=UNTIL - timedelta(hours=1), until=UNTIL)
     cluster = build_cluster({"n1": "16"}, workload(advisor, ["n1"], container(limit="12")))
     minutes = {"collect": 5, "learn": 2}
     runs = {job: [Period(UNTIL - timedelta(minutes=length), UNTIL)] for job, length in minutes.items()}
