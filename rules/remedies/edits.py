@@ -421,7 +421,8 @@ def _patch_template(step: Draft, transition: Transition, summary: str, cpu_targe
     template = cluster.template(workload)
     edits = list_edits(transition, summary)
     if not cluster.has_manifest(workload):
-        return _append(step, Change(workload, summary, edits=edits), cluster)
+        change = Change(workload, summary, pod_resources=_list_new_totals(transition), edits=edits)
+        return _append(step, change, cluster)
 
     workload = cluster.find_template_holder(workload)
     injected = _list_injected(transition, template)

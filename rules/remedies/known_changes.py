@@ -37,7 +37,7 @@ from rules.remedies.model.reservations import MEMORY, STORAGE, format_quantity, 
 from rules.remedies.model.rollout import restart
 from rules.remedies.options.raise_limit import MIN_RISE, find_throttling_limits, read_throttling
 from rules.remedies.options.raise_memory_limit import has_been_raised, has_room_for_cache
-from rules.remedies.options.restrain import find_lower_parallelism
+from rules.remedies.options.restrain import find_lower_limit, find_lower_parallelism
 from rules.remedies.state import PlanState
 from rules.remedies.transition import Transition
 
@@ -124,8 +124,10 @@ def _find_remedy(state: PlanState, finding: Finding, measured: KnownChange | Non
         return new_settings("The victim now requests {} CPU, and the culprit {}.".format(*requests))
     if finding.worst and has_room_for_cache(state, finding.worst):
         return new_settings("The culprit's memory limit has been raised or removed.")
-    if setting := find_lower_parallelism(state, finding):
-        return new_settings(f"The culprit now has {setting}.")
+    if setting := find_lower_parallelism(state, finding) or find_lower_limit(state, finding):
+        return replace(new_settings(f"The culprit now has {setting}."), is_restraint=True)
+    if measured and state.has_left_culprit(finding):  # Further changes could not be tested either.
+        return new_settings("")
     settings = measured.settings if measured else {}
     if reserved := _list_new_reservations(state, finding, settings):
         amounts = {ROLE_NAMES[role]: format_quantity(amount) for role, amount in reserved.items()}

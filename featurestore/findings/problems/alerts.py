@@ -3,11 +3,11 @@
 There is one alert for each problem and harmed namespace. Lost pods and failed requests start it at once. A slowdown
 starts it when it was felt, by the thresholds in `featurestore.records.impact`. Alertmanager notifies again whenever a
 label changes, so a firing alert keeps its name, and its severity only rises. After it has ended, only newer harm
-starts it again.
+starts it again. If a proof has ended it early and is then undone, that harm need only be enough to prolong it.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
@@ -52,12 +52,14 @@ class AlertOptions:
         threshold: The impact over 60 minutes from which a slowdown alerts. A firing alert lasts down to half of it.
         function_namespaces: The Kubernetes namespace of each function.
         trained: The end of the model's data. Only incidents are known after it.
+        own_namespace: The namespace in which the advisor runs, or "" outside a cluster.
     """
 
     now: datetime
     threshold: float = IMPACT.alert
     function_namespaces: Mapping[str, str] = field(default_factory=dict)
     trained: datetime | None = None
+    own_namespace: str = ""
 
     def find_namespace(self, workload: str) -> str:
         """Return the namespace that is notified of harm to a workload."""
@@ -97,8 +99,12 @@ def update_alerts(
     loss: pa.Table,
     previous: Sequence[Alert],
     options: AlertOptions,
+    own_workloads: Collection[str] = (),
 ) -> list[Alert]:
-    """Return the alerts of `Findings.problems`, given their rows of `HOURLY_LOSS` and the last update's alerts."""
+    """Return the alerts of `Findings.problems`, given their rows of `HOURLY_LOSS` and the last update's alerts.
+
+    A mere slowdown by one of the advisor's `own_workloads` alerts its own namespace, because nobody else can end it.
+    """
     now = options.now
     occurrences = {incident.id: incident for incident in incidents if not incident.is_provisional}
     accepted = list_accepted(findings)
@@ -109,8 +115,11 @@ def update_alerts(
     alerts = []
     for problem in findings.problems:
         by_namespace = defaultdict(list)
+        is_own = any(culprit in own_workloads for culprit in problem.culprits)
         for finding in (audible[name] for name in problem.findings if name in audible):
-            by_namespace[options.find_namespace(finding.victim)].append(finding)
+            is_for_us = is_own and not finding.harm.is_disruptive
+            namespace = options.own_namespace if is_for_us else options.find_namespace(finding.victim)
+            by_namespace[namespace].append(finding)
         for namespace, own in by_namespace.items():
             old = earlier.get((problem.id, namespace))
             watch = _Watch(old, [alert for alert in previous if alert.namespace == namespace], occurrences, options)
@@ -147,6 +156,13 @@ class _Watch:
     @property
     def is_firing(self) -> bool:
         return self.old is not None and not self.old.has_ended(self.options.now)
+
+    @property
+    def was_cut_short(self) -> bool:
+        """Whether the old alert has ended although its harm alone would still keep it firing."""
+        if self.old is None or self.old.last_harm is None or self.is_firing:
+            return False
+        return self.options.now < self.old.last_harm + IMPACT.alert_duration
 
     def list_triggers(self, findings: Sequence[Finding], delays: Mapping[Group, Delay]) -> Iterator[_Trigger]:
         """Yield the triggers among some findings, of which the most urgent comes first."""
@@ -189,10 +205,16 @@ class _Watch:
 
     def _check_slowdown(self, findings: Sequence[Finding], delay: Delay) -> _Trigger | None:
         options = self.options
-        felt = delay.find_last_harm(options.threshold, self._find_covered_time(findings), is_firing=self.is_firing)
+        covered = self._find_covered_time(findings)
+        if self.was_cut_short:
+            felt = delay.find_last_harm(options.threshold, None, is_firing=True)
+        else:
+            felt = delay.find_last_harm(options.threshold, covered, is_firing=self.is_firing)
         if felt is None:
             return None
         last_harm, impact = felt
+        if covered and last_harm <= covered:
+            return None
         finding, incident = self._find_occurrence(findings, last_harm)
         # A fit knows nothing about the time after its data, so that time is not calm yet.
         known_until = options.now if incident else min(options.trained or options.now, options.now)
@@ -220,6 +242,10 @@ def _open_alert(problem: Problem, namespace: str, triggers: Sequence[_Trigger], 
     worst = max(triggers, key=_rank_trigger)
     ends = [trigger.ends_at for trigger in triggers if trigger.ends_at]
     cause, named_cause = _describe_cause(problem, worst.finding)
+    summary = _describe_harm(worst, options.threshold)
+    if options.find_namespace(worst.finding.victim) != namespace:
+        summary = f"a workload of another namespace {_HARM_VERBS[worst.harm]}"
+        cause = named_cause = "The cause is the advisor itself."
     is_consequence = all(trigger.finding.is_consequence for trigger in triggers)
     return Alert(
         problem=problem.id,
@@ -231,7 +257,7 @@ def _open_alert(problem: Problem, namespace: str, triggers: Sequence[_Trigger], 
         starts_at=options.now,
         ends_at=max(ends) if len(ends) == len(triggers) else None,
         last_harm=max(trigger.last_harm for trigger in triggers),
-        summary=_describe_harm(worst, options.threshold),
+        summary=summary,
         cause=cause,
         named_cause=named_cause,
         finding=worst.finding.id,
