@@ -46,7 +46,9 @@ _LABEL_WIDTH: Final = 9
 _PROBLEM_STYLES: Final = {"critical": "bold red", "warning": "bold yellow", "solved": "bold green"}
 #: Stands for a space until the text is wrapped, because Rich also breaks lines at a no-break space.
 _UNBREAKABLE_SPACE: Final = "\ue000"
-_SPACE_INSIDE_CLAUSE: Final = re.compile("(?<![.;]) ")
+_SPACE_AFTER_CLAUSE: Final = re.compile("(?<=[.;]) ")
+#: A longer clause may not fit on one line of a problem's card.
+_MAX_UNBROKEN_CLAUSE: Final = 60
 
 #: Changes to the smallest `Extent`, the most useful first. The summary takes each one that still fits.
 _ADDITIONS: Final[tuple[dict[str, Any], ...]] = (
@@ -177,7 +179,7 @@ def _render_problem(card: ProblemCard) -> RenderableType:
     grid = rich.table.Table.grid(padding=(0, 2))
     grid.add_column(no_wrap=True)
     grid.add_column(overflow="fold")
-    status = Text(_SPACE_INSIDE_CLAUSE.sub(_UNBREAKABLE_SPACE, card.status))
+    status = Text(" ".join(map(_keep_together, _SPACE_AFTER_CLAUSE.split(card.status))))
     label = _text(card.label.upper().ljust(len("critical")), _PROBLEM_STYLES.get(card.label, "bold"))
     grid.add_row(label, Text(" ").join([_text(card.problem.title, "bold"), status]))
     if card.consequence:
@@ -186,6 +188,10 @@ def _render_problem(card: ProblemCard) -> RenderableType:
     if card.fallback:
         grid.add_row("", Text(" ").join([_text(f"{FALLBACK_LABEL}:", "cyan"), _text(card.fallback.title)]))
     return grid
+
+
+def _keep_together(clause: str) -> str:
+    return clause.replace(" ", _UNBREAKABLE_SPACE) if len(clause) <= _MAX_UNBROKEN_CLAUSE else clause
 
 
 def _render_item(item: Item) -> RenderableType:
