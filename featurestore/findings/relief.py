@@ -133,7 +133,8 @@ def _select_harmful(
     in_incidents = select_periods(shared, [(each.start, each.last_seen) for each in occurrences])
     if len(in_incidents) or finding.reference is None:
         shared = in_incidents
-        busy_level = float(shared["usage"].quantile(0.75))  # An incident includes the short pauses between its bursts.
+        # An incident includes the short pauses between its bursts.
+        busy_level = float(shared["usage"].quantile(0.75))
     else:
         busy_level = finding.reference.busy_level
     return shared[~Load.AGGRESSOR_RATE.is_too_low(shared["usage"].fillna(0), busy_level)]
