@@ -166,7 +166,7 @@ TABLES: Mapping[str, pa.Schema] = {
     "pair_plots": make_schema(  # A `featurestore.findings.pair_plots.PairPlot` as JSON for each top finding.
         cluster=_TEXT, victim=_TEXT, aggressor=_TEXT, document=pa.string()
     ),
-    "plans": make_schema(cluster=_TEXT, document=pa.string()),  # See `featurestore.findings.published`.
+    "plans": make_schema(cluster=_TEXT, document=pa.string()),  # See `featurestore.problems.published`.
     "hourly_loss": HOURLY_LOSS.insert(0, pa.field("cluster", _TEXT)),
     "incidents": make_schema(  # A `featurestore.records.incidents.Incident` as JSON.
         cluster=_TEXT, id=pa.string(), last_seen=TIME, document=pa.string()
@@ -283,7 +283,7 @@ class Snapshot:
         learning: Model metrics by cluster: ``drift`` by function,
             ``calibration_error`` by status, and the ``stated`` and ``found`` probabilities by ``status/bin``.
             ``full_nodes`` holds the expected slowdown on each node that is often full.
-        alias_key: The secret behind the aliases of `featurestore.findings.namespaces`.
+        alias_key: The secret behind the aliases of `featurestore.team_access.namespaces`.
     """
 
     version: str

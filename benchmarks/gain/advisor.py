@@ -14,7 +14,7 @@ import pyarrow as pa
 from benchmarks.gain.world import DAY, NODES, ZONES, Change, Run, World
 from colocation_advisor._training import CLUSTER, train_model
 from featurestore.array_types import Floats, Ints
-from featurestore.findings.published import read_evidence
+from featurestore.problems.published import read_evidence
 from featurestore.records import finding_parts
 from featurestore.records.finding_parts import Action, ActionKind
 from featurestore.records.findings import Findings

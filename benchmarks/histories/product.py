@@ -15,7 +15,7 @@ import msgspec
 from benchmarks.histories.cluster import to_time
 from colocation_advisor.cli import main
 from colocation_advisor.server.metrics.findings import finding_metrics
-from featurestore.findings.published import read_plan
+from featurestore.problems.published import read_plan
 from featurestore.records.incidents import Incident
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store

@@ -14,10 +14,10 @@ import pyarrow.compute as pc
 from benchmarks.reporting import Figure
 from benchmarks.simulation.services import Scenario, simulate_services
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.course import Course
-from featurestore.findings.measurements import History, add_measurements, read_history
 from featurestore.findings.ranking import Evidence, build_findings
-from featurestore.findings.retest import RetestInputs, run_retest
+from featurestore.proofs.course import Course
+from featurestore.proofs.measurements import History, add_measurements, read_history
+from featurestore.proofs.retest import RetestInputs, run_retest
 from featurestore.records.findings import CpuLimit, Finding
 from featurestore.windows.analysis import analyze_windows
 

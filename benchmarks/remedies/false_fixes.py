@@ -14,11 +14,11 @@ import pyarrow.compute as pc
 from benchmarks.reporting import Figure
 from benchmarks.simulation.services import Scenario, simulate_services
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.course import read_courses
 from featurestore.findings.ranking import Evidence, build_findings
-from featurestore.findings.states import judge_state
 from featurestore.loss.attribution import list_causes
 from featurestore.loss.windows import measure_windows
+from featurestore.proofs.course import read_courses
+from featurestore.proofs.states import judge_state
 from featurestore.records.finding_parts import FindingState
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import DAY, HOUR

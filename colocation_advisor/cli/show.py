@@ -120,9 +120,9 @@ def findings(
     from colocation_advisor.report.selection import build_selection, complete_range
     from colocation_advisor.scanner.output_files import check_destinations
     from colocation_advisor.scanner.result import ScanResult
-    from featurestore.findings.breakdown import read_range_timeline
     from featurestore.findings.node_map import read_node_map, read_node_memory
-    from featurestore.findings.published import read_findings, read_loss, read_plots
+    from featurestore.problems.breakdown import read_range_timeline
+    from featurestore.problems.published import read_findings, read_loss, read_plots
     from featurestore.store.database import Store
 
     check_destinations(html, patches)
@@ -232,8 +232,8 @@ def _print_pairs(pairs: "pa.Table", snapshot: "Snapshot", wide: bool) -> None:
 
 def _describe_measured_latency(rows: Sequence[Mapping[str, Any]], snapshot: "Snapshot") -> Iterator[str]:
     """Quote the latency that ``colocate findings`` shows for the pairs whose estimate is not about latency."""
-    from featurestore.findings.problems.titles import describe_effect
-    from featurestore.findings.published import read_findings
+    from featurestore.problems.published import read_findings
+    from featurestore.problems.titles import describe_effect
 
     pairs = {(row["cluster"], row["victim"], row["aggressor"]) for row in rows if row["signal"] in PRESSURES}
     for cluster in sorted({cluster for cluster, _, _ in pairs}):
@@ -538,7 +538,7 @@ def _query(
     selected = snapshot
     if namespace is not None:
         from colocation_advisor.report.pair_evidence import require_namespace
-        from featurestore.findings.namespaces import select_namespace
+        from featurestore.team_access.namespaces import select_namespace
 
         scope = require_namespace(snapshot, select_cluster(cluster, settings, snapshot), namespace)
         selected = select_namespace(snapshot, scope)

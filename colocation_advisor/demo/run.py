@@ -23,7 +23,7 @@ from colocation_advisor.demo.service_scan import ServiceRecording
 from colocation_advisor.report.recommendation import evaluate_manifest
 from colocation_advisor.scanner import output_files
 from colocation_advisor.scanner.result import ScanResult
-from featurestore.findings.published import read_plan
+from featurestore.problems.published import read_plan
 from featurestore.records.findings import Findings
 from featurestore.registry import findings_table, snapshot_file
 from featurestore.snapshot import Snapshot

@@ -8,7 +8,7 @@ from typing import Final
 from colocation_advisor.report import wording
 from colocation_advisor.report.blocks import Item, ProblemCard
 from featurestore.findings.acceptance import list_accepted
-from featurestore.findings.problems.titles import (
+from featurestore.problems.titles import (
     CALLEE_ADVICE,
     describe_callers,
     describe_consequences,

@@ -6,16 +6,16 @@ from datetime import UTC, datetime, timedelta
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from featurestore.findings import published
-from featurestore.findings.breakdown import explain_range, read_range_latency
 from featurestore.findings.harm import add_harm
-from featurestore.findings.namespaces import Namespace, restrict_snapshot, select_harm, select_namespace
-from featurestore.findings.problems.grouping import add_problems
 from featurestore.findings.ranking import omit_kinds, suggest_workloads
+from featurestore.problems import published
+from featurestore.problems.breakdown import explain_range, read_range_latency
+from featurestore.problems.grouping import add_problems
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import DAY, HOUR, RETENTION, floor_hour
 from featurestore.snapshot import Snapshot
 from featurestore.store.database import Store
+from featurestore.team_access.namespaces import Namespace, restrict_snapshot, select_harm, select_namespace
 from pipeline.errors import BadInput
 from pipeline.records import Period
 from pipeline.times import format_time

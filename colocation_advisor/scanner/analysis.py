@@ -18,7 +18,6 @@ from colocation_advisor.scanner.history import ScanHistory, add_other_nodes, ope
 from colocation_advisor.scanner.options import MAX_DAYS, ScanOptions
 from colocation_advisor.scanner.result import ScanResult
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.breakdown import choose_reference, explain_range, read_range_latency, read_range_timeline
 from featurestore.findings.node_map import read_node_map
 from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
 from featurestore.findings.ranking import Evidence
@@ -30,6 +29,7 @@ from featurestore.loss.calls import list_call_claims, list_confirmed
 from featurestore.loss.rollouts import find_slow_revisions
 from featurestore.loss.services import measure_services
 from featurestore.loss.windows import measure_windows
+from featurestore.problems.breakdown import choose_reference, explain_range, read_range_latency, read_range_timeline
 from featurestore.records.findings import Findings
 from featurestore.records.incidents import Incident
 from featurestore.registry.slices import read_range

@@ -11,7 +11,7 @@ from colocation_advisor.scanner.cache import CLUSTER
 from colocation_advisor.scanner.connection import read_cluster
 from colocation_advisor.scanner.options import ScanOptions, validate_options
 from colocation_advisor.scanner.result import ScanResult
-from featurestore.findings.published import encode_plan
+from featurestore.problems.published import encode_plan
 from featurestore.snapshot import TABLES, empty_snapshot
 from featurestore.store.workload_peaks import measure_peaks
 from pipeline.collectors.cluster_state import read_release_state

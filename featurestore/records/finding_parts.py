@@ -77,7 +77,7 @@ class Severity(StrEnum):
 
 
 class FindingState(StrEnum):
-    """The state of a finding at the end of the data. `featurestore.findings.states` decides it."""
+    """The state of a finding at the end of the data. `featurestore.proofs.states` decides it."""
 
     ACTIVE = "active"
     #: Changed, not yet tested.

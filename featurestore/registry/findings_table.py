@@ -7,7 +7,7 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 from msgspec.structs import asdict, replace
 
-from featurestore.findings.published import encode_plan, read_findings, read_plan
+from featurestore.problems.published import encode_plan, read_findings, read_plan
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import EVENTS
 from featurestore.registry.snapshot_builder import build_snapshot

@@ -6,7 +6,7 @@ import msgspec
 import pyarrow as pa
 
 from featurestore.findings.plot_queries import build_plots
-from featurestore.findings.published import list_functions, read_plots
+from featurestore.problems.published import list_functions, read_plots
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import RETENTION
 from featurestore.registry import models

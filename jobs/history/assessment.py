@@ -17,24 +17,25 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame, to_records
-from featurestore.findings import acceptance, baseline_check, retest
-from featurestore.findings.attempts import add_result, find_attempt, list_promises
-from featurestore.findings.caller_states import follow_origins
+from featurestore.findings import acceptance
 from featurestore.findings.cluster_load import read_cluster_load
-from featurestore.findings.course import Course, read_courses, read_proof
 from featurestore.findings.dependencies import add_callers_cost, group_callers, link_dependencies, list_origins
-from featurestore.findings.fixes import Retest
 from featurestore.findings.impact import add_impact
-from featurestore.findings.improvement import measure_improvement
 from featurestore.findings.loss_rows import select_loss
-from featurestore.findings.measurements import History, add_measurements, read_history
 from featurestore.findings.memory_excess import MemoryExcess, find_memory_excess
-from featurestore.findings.problems.alerts import AlertOptions, update_alerts
-from featurestore.findings.problems.grouping import add_problems, join_findings, link_actions
 from featurestore.findings.ranking import Evidence, build_findings
-from featurestore.findings.relief import check_proof, measure_load_test
-from featurestore.findings.states import apply_consent, excuse_background, judge_state, keep_listed, keep_unsupported
 from featurestore.incidents.claims import list_claims, mark_windows
+from featurestore.problems.alerts import AlertOptions, update_alerts
+from featurestore.problems.grouping import add_problems, join_findings, link_actions
+from featurestore.proofs import baseline_check, retest
+from featurestore.proofs.attempts import add_result, find_attempt, list_promises
+from featurestore.proofs.caller_states import follow_origins
+from featurestore.proofs.course import Course, read_courses, read_proof
+from featurestore.proofs.fixes import Retest
+from featurestore.proofs.improvement import measure_improvement
+from featurestore.proofs.measurements import History, add_measurements, read_history
+from featurestore.proofs.relief import check_proof, measure_load_test
+from featurestore.proofs.states import apply_consent, excuse_background, judge_state, keep_listed, keep_unsupported
 from featurestore.records.finding_parts import FixVerdict, KnownChange
 from featurestore.records.findings import CpuLimit, Finding, Findings, NoisyNeighbour
 from featurestore.records.load_curves import LoadCurve, read_curves

@@ -18,13 +18,12 @@ import structlog
 from filelock import FileLock
 from msgspec.structs import replace
 
-from featurestore.findings import published
-from featurestore.findings.namespaces import map_function_teams
-from featurestore.findings.problems.alerts import AlertOptions
 from featurestore.findings.ranking import Evidence
 from featurestore.incidents.claims import list_claims
 from featurestore.loss import rollouts
 from featurestore.loss.services import measure_services
+from featurestore.problems import published
+from featurestore.problems.alerts import AlertOptions
 from featurestore.records.finding_parts import SlowRevision
 from featurestore.records.findings import Findings, NoisyNeighbour, SlowRollout
 from featurestore.records.hourly_loss import DAY, HOUR, RETENTION, SERVICES, floor_hour
@@ -36,6 +35,7 @@ from featurestore.store import collected_windows, incident_queries, loss_queries
 from featurestore.store.action_pods import read_function_index
 from featurestore.store.database import Store
 from featurestore.store.pod_starts import read_pod_starts
+from featurestore.team_access.namespaces import map_function_teams
 from featurestore.training.model_plots import save_plots
 from jobs.config import KubernetesSettings, PrometheusSettings, Settings, client_factories
 from jobs.history.assessment import AssessmentOptions, assess, choose_windows

@@ -1,6 +1,6 @@
 """Recognise the remedies that have been applied to the cluster since a finding did harm.
 
-This is evidence for `featurestore.findings.states`, which decides whether the finding still needs an action.
+This is evidence for `featurestore.proofs.states`, which decides whether the finding still needs an action.
 """
 
 import hashlib
@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from featurestore.findings.fixes import ROLE_NAMES
+from featurestore.proofs.fixes import ROLE_NAMES
 from featurestore.records.finding_parts import ChangeKind, KnownChange
 from featurestore.records.findings import (
     CpuLimit,

@@ -13,7 +13,7 @@ from playwright.sync_api import Browser, expect
 from benchmarks.accuracy.inputs import run_command
 from colocation_advisor.server.access_review import AccessReviewer
 from colocation_advisor.server.auth import AuthPolicy
-from featurestore.findings.breakdown import explain_range, read_range_latency
+from featurestore.problems.breakdown import explain_range, read_range_latency
 from featurestore.records.findings import CpuLimit, Findings
 from featurestore.records.hourly_loss import HOUR, to_loss_table
 from featurestore.registry.snapshot_file import load_snapshot

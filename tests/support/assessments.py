@@ -5,10 +5,10 @@ from collections.abc import Sequence
 import pyarrow as pa
 
 from colocation_advisor.scanner.connection import ClusterView
-from featurestore.findings.course import Course
-from featurestore.findings.measurements import add_measurements, read_history
 from featurestore.findings.ranking import Evidence, build_findings
-from featurestore.findings.states import judge_state
+from featurestore.proofs.course import Course
+from featurestore.proofs.measurements import add_measurements, read_history
+from featurestore.proofs.states import judge_state
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.incidents import Incident
 from jobs.history import assessment

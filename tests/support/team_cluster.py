@@ -8,10 +8,9 @@ from pathlib import Path
 import msgspec
 
 from featurestore.findings.acceptance import ANNOTATION
-from featurestore.findings.namespaces import map_function_teams
-from featurestore.findings.problems.alerts import AlertOptions
-from featurestore.findings.published import encode_plan, read_evidence
 from featurestore.findings.ranking import build_findings
+from featurestore.problems.alerts import AlertOptions
+from featurestore.problems.published import encode_plan, read_evidence
 from featurestore.records.findings import OvercommittedNode, SharedCause, SlowReplica
 from featurestore.records.incidents import (
     Disruption,
@@ -23,6 +22,7 @@ from featurestore.records.incidents import (
 )
 from featurestore.snapshot import Snapshot
 from featurestore.store.database import Store
+from featurestore.team_access.namespaces import map_function_teams
 from jobs.config import StoreSettings
 from pipeline.records import KubeContext
 from pipeline.schemas import WINDOWS

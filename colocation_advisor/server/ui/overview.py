@@ -35,9 +35,9 @@ from featurestore.findings.acceptance import list_annotation_errors
 from featurestore.findings.harm import rank_urgency, sum_by_hour
 from featurestore.findings.loss_rows import select_loss
 from featurestore.findings.node_map import find_worst_incident
-from featurestore.findings.problems.periods import Span
-from featurestore.findings.published import read_loss
 from featurestore.findings.ranking import shorten_names
+from featurestore.problems.periods import Span
+from featurestore.problems.published import read_loss
 from featurestore.records.causes import Cause
 from featurestore.records.hourly_loss import HOURLY_LOSS
 from featurestore.records.incidents import Incident

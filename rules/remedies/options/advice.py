@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Final
 
-from featurestore.findings.problems.titles import CALLEE_ADVICE
+from featurestore.problems.titles import CALLEE_ADVICE
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import ActionKind, OriginState
 from featurestore.records.findings import (

@@ -17,9 +17,9 @@ from colocation_advisor.report.markdown import render_markdown
 from colocation_advisor.report.plan_outline import format_gain, outline_action_page
 from colocation_advisor.report.problems import outline_problems
 from colocation_advisor.report.terminal import render_summary
-from featurestore.findings.problems.grouping import add_problems, list_problems
 from featurestore.findings.ranking import Evidence, build_findings
 from featurestore.incidents.loss import tabulate_loss
+from featurestore.problems.grouping import add_problems, list_problems
 from featurestore.records.causes import IncidentCause
 from featurestore.records.finding_parts import (
     Action,

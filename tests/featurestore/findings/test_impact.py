@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from featurestore.findings.harm import add_harm
-from featurestore.findings.problems.grouping import add_problems
+from featurestore.problems.grouping import add_problems
 from featurestore.records.findings import Findings, NoisyNeighbour, OwnLoad, SharedBackend, SlowNode, SlowReplica
 from featurestore.records.hourly_loss import DAY
 from featurestore.records.problems import Problem

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from featurestore.findings.namespaces import Namespace, restrict_snapshot
+from featurestore.team_access.namespaces import Namespace, restrict_snapshot
 from tests.support.sample_findings import CART, WEB, build_snapshot, hour_row
 from tests.support.snapshots import table
 

@@ -5,8 +5,8 @@ from datetime import timedelta
 
 import pytest
 
-from featurestore.findings.published import rank_model, read_evidence
 from featurestore.findings.ranking import NO_CALLS_NOTE, build_findings, shorten_names
+from featurestore.problems.published import rank_model, read_evidence
 from rules.remedies.plan import add_plan
 from tests.support.sample_findings import (
     BACKUP,

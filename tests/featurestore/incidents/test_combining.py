@@ -8,11 +8,11 @@ import pyarrow as pa
 import pytest
 from msgspec.structs import replace
 
-from featurestore.findings.measurements import History
-from featurestore.findings.retest import describe_finished_job
 from featurestore.incidents.claims import list_claims, mark_windows
 from featurestore.incidents.loss import tabulate_loss
 from featurestore.incidents.occurrences import select_period, update_occurrences
+from featurestore.proofs.measurements import History
+from featurestore.proofs.retest import describe_finished_job
 from featurestore.records.causes import IncidentCause
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import HOUR, Claim, floor_hour

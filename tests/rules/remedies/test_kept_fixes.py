@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from featurestore.findings.published import encode_plan
+from featurestore.problems.published import encode_plan
 from featurestore.records.finding_parts import Attempt, Severity
 from featurestore.records.findings import Findings
 from rules.remedies import plan

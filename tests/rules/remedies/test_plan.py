@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from featurestore.findings.course import Course
-from featurestore.findings.fixes import Retest
-from featurestore.findings.states import judge_state
+from featurestore.proofs.course import Course
+from featurestore.proofs.fixes import Retest
+from featurestore.proofs.states import judge_state
 from featurestore.records.finding_parts import (
     Action,
     ChangeKind,

@@ -1,0 +1,786 @@
+"""Measure the circumstances of the findings in the windows, for choosing a remedy and for checking it later.
+
+A finding's cause is *active* while the aggressor is busy on any node or, for a CPU limit, while the victim's load is
+as high as when it was throttled. A window of the victim is *exposed* if the aggressor is busy on its node, or if it
+is throttled. It is *unexposed* if there is next to none of that, and *quiet* if its other neighbours are calm too.
+
+This runs for each finding after each collection, so the arithmetic uses arrays, which is much faster than on Series.
+"""
+
+import math
+from collections.abc import Collection, Iterator, Sequence
+from datetime import datetime, timedelta
+from functools import cached_property
+from typing import Final
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pyarrow.compute as pc
+from msgspec.structs import asdict, replace
+from scipy import special
+
+from featurestore import microseconds
+from featurestore.array_types import Floats, Ints, Mask
+from featurestore.arrow_conversion import (
+    TIME,
+    factorize_rows,
+    from_codes,
+    to_codes,
+    to_floats,
+    to_frame,
+    to_micros,
+    unique_strings,
+)
+from featurestore.findings.ranking import RESOURCE_NAMES
+from featurestore.numeric.coincidence import MARGIN_S
+from featurestore.numeric.quantiles import sample_quantiles
+from featurestore.proofs.fixes import MeasuredValue
+from featurestore.records.finding_parts import (
+    Circumstances,
+    Contention,
+    ContentionKind,
+    CpuUsage,
+    Latency,
+    OriginState,
+    Reference,
+    has_idle_cpus,
+)
+from featurestore.records.findings import (
+    CpuLimit,
+    Dependency,
+    Findings,
+    MemoryLimit,
+    NoisyNeighbour,
+    OtherCause,
+    OvercommittedNode,
+    OwnLoad,
+)
+from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
+from featurestore.records.incidents import Disruption, Incident, IncidentVictim, SharedResource
+from featurestore.records.verdicts import Signal
+from featurestore.schemas import WINDOW_MIN_EFFECT
+from featurestore.snapshot import index_memory_peaks
+from featurestore.store.workload_peaks import measure_peaks
+from featurestore.windows.panel.panel import HEAVY_USAGE, is_plausible_latency
+from featurestore.windows.panel.signals import MIN_CPU_CORES
+from pipeline.formats import format_change, format_share
+from pipeline.objects.revisions import list_rollouts
+from pipeline.objects.workloads import is_batch
+from pipeline.schemas import MAX_RATIO, WINDOW_MEASUREMENTS, WINDOWS
+
+#: A window is exposed from this share of the busy level.
+EXPOSED: Final = 0.7
+#: A window is unexposed up to this share of the busy level.
+UNEXPOSED: Final = 0.1
+#: A mean needs this many windows.
+MIN_WINDOWS: Final = 4
+#: The interval of a mean comes from at most this many blocks of consecutive windows.
+_MAX_BLOCKS: Final = 8
+#: Below this utilisation of a node, nothing waits for long.
+_LOW_UTILISATION: Final = 0.45
+#: A rise of this many seconds waited per CPU second is evidence of waiting.
+_CLEAR_WAIT: Final = 0.2
+#: A smaller rise is evidence against it.
+_NO_WAIT: Final = 0.03
+#: With a larger share of throttled periods, a pod's pressure may come from its own limit.
+_MAX_THROTTLED: Final = 0.05
+#: A callee lacked a resource if the share of the time for which it was stalled rose by this much.
+_CLEAR_STALL: Final = 0.05
+#: A victim mainly runs more slowly if its CPU time leaves at most this share of the slowdown unexplained.
+_HARDLY_WAITS: Final = 1 / 3
+#: The column of a pod's usage of each resource through which it can slow others down.
+USAGE_COLUMNS: Final = dict(zip(RESOURCE_NAMES, HEAVY_USAGE, strict=True))
+_RECENT: Final = timedelta(minutes=15)
+_MAX_UNDERREQUESTED: Final = 8
+_MAX_NODE_NAMES: Final = 5
+#: The memory before this many of the latest kills is examined, if it has enough windows.
+_MAX_KILLS: Final = 20
+_MIN_GROWTH_WINDOWS: Final = 8
+#: Memory grows steadily if each quarter of the time adds this share of its final size.
+_MIN_GROWTH: Final = 0.03
+#: Traffic is uneven if one replica gets this multiple of an equal share.
+_UNEVEN: Final = 1.5
+_SETTINGS: Final = ["cpu_request_cores", "cpu_limit_cores"]
+_NUMBERS: Final = ["seconds", *WINDOW_MEASUREMENTS, CLAIM_COLUMN]
+
+
+class History:
+    """The windows of some workloads.
+
+    Each also has a `place`, which numbers the combinations of time and node, the `requested_cpus` of all pods there,
+    and `busy_cpus`, their usage in cores including CPU steal.
+    """
+
+    def __init__(self, windows: pa.Table, workloads: Collection[str]) -> None:
+        for field in WINDOWS.append(pa.field(CLAIM_COLUMN, pa.int8())):
+            if field.name not in windows.column_names:
+                windows = windows.append_column(field, pa.nulls(len(windows), field.type))
+        self.windows = windows
+        place, totals = _sum_by_place(windows)
+        positions = _sort_selected(windows, workloads)
+        rows = _take_rows(windows, positions)
+        place = place[positions]
+        stolen = rows["node_steal_ratio"] * rows["node_cpu_cores"]
+        rows["place"] = place
+        rows["busy_cpus"] = read_column(totals, "cpu_cores")[place] + stolen.fillna(0)
+        rows["requested_cpus"] = read_column(totals, "cpu_request_cores")[place]
+        self._rows = rows
+        groups = rows.groupby("workload").indices
+        self._by_workload = {name: rows.iloc[own[0] : own[-1] + 1] for name, own in groups.items()}
+        self.first_time = totals["time"].min()
+        self.last_time = totals["time"].max()
+        recent = totals[totals["time"] >= self.last_time - _RECENT]
+        self.recent_nodes: list[str] = sorted(recent["node"].dropna().unique())
+        self._node_usage = dict(iter(totals.groupby("node")["cpu_cores"]))
+        self._usual_usage = {node: _quantile(self._node_usage[node].to_numpy(), 0.75) for node in self.recent_nodes}
+
+    def rows(self, workload: str) -> pd.DataFrame:
+        """Return a workload's windows in the order of time."""
+        if workload in self._by_workload:
+            return self._by_workload[workload]
+        return self._rows.iloc[:0]
+
+    @cached_property
+    def end(self) -> datetime:
+        """The end of the last window. There must be one."""
+        start: datetime = self.last_time.to_pydatetime()
+        return start + timedelta(seconds=pc.min(self.windows["seconds"]).as_py())
+
+    @cached_property
+    def memory_peaks(self) -> dict[str, float]:
+        """The most memory that one pod of each workload used, including the workloads that were not selected."""
+        return index_memory_peaks(measure_peaks(self.windows))
+
+    def measure_exposure(self, finding: NoisyNeighbour | CpuLimit, busy_level: float) -> pd.DataFrame:
+        """Return the victim's windows that are evidence, with their `exposure` as a multiple of the busy level.
+
+        For a neighbour, they also say whether the cause `is_active`. All have the columns of `add_logarithms`.
+        """
+        rows = self.rows(finding.victim)
+        claims = np.nan_to_num(read_column(rows, CLAIM_COLUMN)).astype(np.int64)
+        rows = rows[claims & (Claim.NO_EVIDENCE | Claim.CROWDED).value == 0]
+        if isinstance(finding, CpuLimit):
+            rows = add_logarithms(rows)
+            return rows.assign(exposure=rows["throttled_ratio"].fillna(0) / busy_level)
+        rows = _add_stretch(rows) if finding.is_from_pressure else add_logarithms(rows)
+        column = _usage_column(finding)
+        aggressor = self.rows(finding.aggressor)
+        on_node = _sum_at(aggressor, column, rows["place"].to_numpy())
+        if finding.victim == finding.aggressor:
+            on_node -= np.nan_to_num(read_column(rows, column))
+        is_busy = _sum_at(aggressor, column, aggressor["place"].to_numpy()) >= EXPOSED * busy_level
+        is_active = _is_among(read_times(rows), read_times(aggressor)[is_busy])
+        return rows.assign(exposure=on_node / busy_level, is_active=is_active)
+
+    def measure_other_usage(self, workload: str) -> dict[str, float]:
+        """Return the upper quartile of the cores that all other workloads use on each current node."""
+        rows = self.rows(workload)
+        by_node = dict(self._usual_usage)
+        for node in by_node.keys() & rows["node"].unique():
+            total = self._node_usage[node]
+            others = total.to_numpy() - _sum_at(rows, "cpu_cores", total.index.to_numpy())
+            by_node[node] = _quantile(others, 0.75)
+        return {node: round(cores, 3) for node, cores in by_node.items() if math.isfinite(cores)}
+
+    def find_underrequested(self, finding: OvercommittedNode) -> list[str]:
+        """Return the workloads that exceeded their CPU requests most, if the node's pods had to wait."""
+        rows = select_periods(self._rows[self._rows["node"].isin([finding.node])], finding.periods)
+        if not (_is_full(rows) or _measure_wait(rows) >= _CLEAR_WAIT):
+            return []
+        excess = rows["cpu_cores"] - rows["cpu_request_cores"].fillna(0)
+        excess = excess.groupby(rows["workload"]).sum()
+        is_large = excess > max(excess.max() / 5, 0)
+        return list(excess[is_large].nlargest(_MAX_UNDERREQUESTED).index)
+
+    def find_last_change(self, workload: str) -> "pd.Timestamp | None":
+        """Return the last window in which a pod of the workload had another CPU request or limit than it has now."""
+        rows = self.rows(workload).dropna(subset="cpu_request_cores")
+        settings = rows[_SETTINGS].fillna(0).to_numpy()
+        differs = np.any(settings != settings[-1:], axis=1)
+        return max(rows["time"][differs], default=None)
+
+
+def _sum_by_place(windows: pa.Table) -> tuple[Ints, pd.DataFrame]:
+    """Return each window's place, and the time, node, CPU usage and CPU requests of each place."""
+    nodes = unique_strings(windows["node"])
+    keys, place = factorize_rows(to_micros(windows["time"]), to_codes(windows["node"], nodes))
+    time, node = keys.T
+    totals = to_frame(pa.table({"time": pa.array(time, TIME), "node": from_codes(node, nodes)}))
+    for name in ("cpu_cores", "cpu_request_cores"):
+        values = to_floats(windows[name])
+        is_known = np.bincount(place, ~np.isnan(values)) > 0
+        totals[name] = np.where(is_known, np.bincount(place, np.nan_to_num(values)), np.nan)
+    return place, totals
+
+
+def _sort_selected(windows: pa.Table, workloads: Collection[str]) -> Ints:
+    """Return the positions of some workloads' windows, ordered by workload, time, CPU request and CPU limit."""
+    workload = to_codes(windows["workload"], pa.array(sorted(filter(None, workloads)), pa.string()))
+    positions = np.flatnonzero(workload >= 0)
+    request, limit = (to_floats(windows[name])[positions] for name in _SETTINGS)
+    time = to_micros(windows["time"])[positions]
+    return positions[np.lexsort((limit, request, time, workload[positions]))]
+
+
+def _take_rows(windows: pa.Table, positions: Ints) -> pd.DataFrame:
+    """Convert some windows to a frame whose numbers share one array, from which rows are selected quickly."""
+    numbers = np.empty((len(_NUMBERS), len(positions)))
+    for column, name in zip(numbers, _NUMBERS, strict=True):
+        column[:] = to_floats(windows[name])[positions]
+    rows = pd.DataFrame(numbers.T, columns=_NUMBERS, copy=False)
+    rows["time"] = windows["time"].take(positions).to_pandas()
+    for name in ("workload", "pod", "node"):
+        rows[name] = windows[name].take(positions).to_pandas(strings_to_categorical=True).astype(object)
+    return rows
+
+
+def read_column(rows: pd.DataFrame, name: str) -> Floats:
+    """Return a column of numbers as an array."""
+    return rows[name].to_numpy(np.float64)
+
+
+def read_times(rows: pd.DataFrame) -> Ints:
+    """Return the start of each window in epoch microseconds."""
+    return rows["time"].to_numpy("datetime64[us]").view(np.int64)
+
+
+def _sum_at(rows: pd.DataFrame, column: str, places: Ints) -> Floats:
+    """Return the sum of a column's known values at each of some places."""
+    codes, _ = pd.factorize(np.concatenate([rows["place"].to_numpy(), places]))
+    of_rows, wanted = np.split(codes, [len(rows)])
+    sums = np.bincount(of_rows, np.nan_to_num(read_column(rows, column)), len(codes))
+    return sums[wanted].astype(np.float64)
+
+
+def _is_among(values: Ints, others: Ints) -> Mask:
+    return pd.Index(values).isin(others)
+
+
+def _select_meanwhile(aggressor: pd.DataFrame, rows: pd.DataFrame) -> pd.DataFrame:
+    return aggressor[_is_among(read_times(aggressor), read_times(rows))]
+
+
+def select_periods(rows: pd.DataFrame, periods: Sequence[tuple[datetime, datetime]]) -> pd.DataFrame:
+    """Return the windows that begin in any of some periods."""
+    times = read_times(rows)[:, None]
+    bounds = np.array([list(map(microseconds.to_micros, period)) for period in periods], np.int64).reshape(-1, 2)
+    return rows.iloc[np.flatnonzero(((times >= bounds[:, 0]) & (times < bounds[:, 1])).any(axis=1))]
+
+
+def read_history(findings: Findings, windows: pa.Table) -> History:
+    """Select the windows of the workloads in the findings, their origins, and those on overcommitted nodes."""
+    origins = [each.path[-1] for each in findings.other_causes if isinstance(each, Dependency)]
+    crowded = [each.node for each in findings.other_causes if isinstance(each, OvercommittedNode)]
+    on_crowded_nodes = windows["workload"].filter(pc.is_in(windows["node"], pa.array(crowded, pa.string())))
+    crowd = on_crowded_nodes.cast(pa.string()).unique().to_pylist()
+    return History(windows, _list_involved(findings).union(origins, crowd))
+
+
+def _list_involved(findings: Findings) -> set[str]:
+    return {name for finding in findings.all_causes for name in (finding.subject.victim, finding.subject.aggressor)}
+
+
+def add_measurements(findings: Findings, history: History, functions: Collection[str] = ()) -> Findings:
+    """Add CPU usage, latencies, nodes, and each finding's contention and reference. Functions have no reference."""
+    windows = history.windows
+    aggressors = {finding.aggressor for finding in findings.findings}
+    involved = _list_involved(findings)
+    neighbours = [
+        each if each.victim in functions else _measure_neighbour(each, history, findings.incidents)
+        for each in findings.findings
+    ]
+    others = [_measure_other_cause(finding, history, findings.incidents) for finding in findings.other_causes]
+    for finding in others:
+        if isinstance(finding, OvercommittedNode):
+            involved.update(finding.underrequested)
+    cpu_usage = []
+    for name in sorted(involved):
+        usage = measure_usage(name, history)
+        if usage and name in aggressors:
+            usage = replace(usage, other_cores=history.measure_other_usage(name))
+        if usage:
+            cpu_usage.append(usage)
+    return replace(
+        findings,
+        findings=neighbours,
+        other_causes=others,
+        cpu_usage=cpu_usage,
+        latencies=measure_latencies(windows),
+        nodes=history.recent_nodes or findings.nodes,
+        notes=[*findings.notes, *_list_pressure_gaps(windows)],
+    )
+
+
+def _list_pressure_gaps(windows: pa.Table) -> Iterator[str]:
+    """Name the nodes on which waiting cannot be attributed, in a cluster that reports pressure."""
+    columns = ["cpu_pressure", "node_cpu_cores"]
+    maxima = [(name, "max") for name in columns]
+    nodes = to_frame(windows.unify_dictionaries().group_by("node").aggregate(maxima)).set_index("node")
+    is_known = nodes > 0
+    has_pressure = is_known["cpu_pressure_max"]
+    if not has_pressure.any():
+        return
+    if names := _name_nodes(~has_pressure):
+        yield (
+            f"Pressure is missing or always zero on {names}, so waiting was not measured there. It needs cgroup v2"
+            " and a kernel with psi=1."
+        )
+    if names := _name_nodes(has_pressure & ~is_known["node_cpu_cores_max"]):
+        yield (
+            f"The number of CPUs of {names} is unknown, so waiting there is not attributed to steady neighbours."
+            " Scrape kube-state-metrics, or import node_cpu_cores."
+        )
+
+
+def _name_nodes(is_selected: "pd.Series[bool]") -> str:
+    names = sorted(filter(None, is_selected.index[is_selected].dropna()))
+    text = ", ".join(names[:_MAX_NODE_NAMES])
+    if len(names) > _MAX_NODE_NAMES:
+        text += f" and {len(names) - _MAX_NODE_NAMES:,} more nodes"
+    return text
+
+
+def add_logarithms(rows: pd.DataFrame) -> pd.DataFrame:
+    """Return the windows that have a plausible latency, with its logarithm `log_latency` and the `log_rate`."""
+    rows = rows[is_plausible_latency(read_column(rows, "requests"), read_column(rows, "latency_sum_s"))]
+    requests = read_column(rows, "requests")
+    latency = read_column(rows, "latency_sum_s") / requests
+    rate = requests / read_column(rows, "seconds")
+    return rows.assign(log_latency=np.log(latency), log_rate=np.log(rate))
+
+
+def _add_stretch(rows: pd.DataFrame) -> pd.DataFrame:
+    """Like `add_logarithms`, for the windows with pressure. See `Reference`."""
+    some = read_column(rows, "cpu_pressure")
+    full = read_column(rows, "cpu_full_pressure")
+    cores = read_column(rows, "cpu_cores")
+    waiting = np.where(full > 0, full, some) + np.nan_to_num(read_column(rows, "io_pressure"))
+    is_known = (some > 0) & (some <= MAX_RATIO) & (cores >= MIN_CPU_CORES)
+    cores = cores[is_known]
+    return rows[is_known].assign(log_latency=np.log1p(waiting[is_known] / cores), log_rate=np.log(cores))
+
+
+def estimate_mean(rows: pd.DataFrame, column: str) -> MeasuredValue | None:
+    """Estimate a column's mean over time by the method of batch means. Return None if there are too few windows."""
+    values = read_column(rows, column)
+    is_known = ~np.isnan(values)
+    _, time = np.unique(read_times(rows)[is_known], return_inverse=True)
+    by_time = np.bincount(time, values[is_known]) / np.bincount(time)
+    if len(by_time) < MIN_WINDOWS:
+        return None
+    n_blocks = np.clip(len(by_time) // 2, MIN_WINDOWS, _MAX_BLOCKS)
+    blocks = np.array_split(by_time, n_blocks)
+    error = np.std([block.mean() for block in blocks], ddof=1) / np.sqrt(n_blocks)
+    margin = special.stdtrit(n_blocks - 1, 0.95) * error
+    return MeasuredValue(float(by_time.mean()), float(margin))
+
+
+def measure_latencies(windows: pa.Table) -> dict[str, Latency]:
+    """Return the typical latency of each workload that has enough windows with requests."""
+    columns = ["requests", "latency_sum_s", "seconds"]
+    if not set(columns).issubset(windows.column_names):
+        return {}
+    windows = windows.select(["workload", "time", *columns])
+    serving = windows.filter(pc.greater(windows["requests"], 0))
+    by_time = serving.unify_dictionaries().group_by(["workload", "time"])
+    totals = to_frame(by_time.aggregate([(name, "sum") for name in columns]))
+    totals = totals.rename(columns=lambda name: name.removesuffix("_sum"))
+    latencies = {}
+    for workload, rows in add_logarithms(totals).groupby("workload"):
+        if latency := _summarise_latency(rows, _fit_load_slope(rows)):
+            latencies[str(workload)] = latency
+    return latencies
+
+
+def measure_usage(workload: str, history: History, after: "pd.Timestamp | None" = None) -> CpuUsage | None:
+    """Return the CPU usage of a workload's pods, optionally `after` a time, or None if they used none."""
+    rows = history.rows(workload)
+    first_time = history.first_time
+    if after is not None:
+        rows = rows[rows["time"] > after]
+        first_time = rows["time"].min()
+    busy = _find_busy_level(rows["cpu_cores"])
+    if busy is None:
+        return None
+    request, limit = (read_column(rows, name)[-1] for name in _SETTINGS)
+    _, pod_counts = np.unique(read_times(rows), return_counts=True)
+    latest = rows.tail(pod_counts[-1])
+    unrequested = read_column(latest, "node_cpu_cores") - np.nan_to_num(read_column(latest, "requested_cpus"))
+    working = rows
+    if not is_batch(workload):
+        working = rows[rows["cpu_cores"] > busy / 4]
+    return CpuUsage(
+        workload=workload,
+        pods=int(np.median(pod_counts[-5:])),
+        mean_cores=float(rows["cpu_cores"].mean()),
+        busy_cores=busy,
+        request_cores=_finite(request),
+        limit_cores=_finite(limit),
+        run_s=_measure_run_time(working, first_time, history.last_time),
+        unrequested_cores=_finite(round(np.fmin.reduce(unrequested), 3)),
+    )
+
+
+def _measure_run_time(working: pd.DataFrame, first_time: pd.Timestamp, last_time: pd.Timestamp) -> float | None:
+    """Return the mean length of a pod's unbroken series of windows, without those that the period cuts off."""
+    pod, _ = pd.factorize(working["pod"])
+    order = np.argsort(pod, kind="stable")
+    time = read_times(working)[order]
+    seconds = read_column(working, "seconds")[order]
+    is_same_pod = np.diff(pod[order], prepend=-2) == 0
+    continues = is_same_pod & (np.diff(time, prepend=0) / 1e6 <= seconds)
+    starts = np.flatnonzero(~continues)
+    starts_inside = time[starts] > microseconds.to_micros(first_time)
+    ends_inside = np.maximum.reduceat(time, starts) < microseconds.to_micros(last_time)
+    lengths = np.add.reduceat(seconds, starts)[starts_inside & ends_inside]
+    return float(lengths.mean()) if len(lengths) else None
+
+
+def _usage_column(finding: NoisyNeighbour) -> str:
+    return USAGE_COLUMNS[finding.resource or "cpu"]
+
+
+def _find_busy_level(values: "pd.Series[float]") -> float | None:
+    """Return the 90th percentile of the values that are not idle, if there are any."""
+    numbers = np.asarray(values, np.float64)
+    is_active = numbers > _quantile(numbers, 0.99) / 4
+    return _finite(_quantile(numbers[is_active], 0.9))
+
+
+def _finite(value: float | np.floating) -> float | None:
+    if np.isfinite(value):
+        return float(value)
+    return None
+
+
+def _quantile(values: Floats, level: float) -> float:
+    known = values[~np.isnan(values)]
+    return float(sample_quantiles(known, level)) if len(known) else np.nan
+
+
+def _median(rows: pd.DataFrame, column: str) -> float:
+    return _quantile(read_column(rows, column), 0.5)
+
+
+def _divide(above: Floats, below: Floats) -> float:
+    """Divide the sums over the rows in which both are positive. Some kernels always report a pressure of zero."""
+    is_known = (above > 0) & (below > 0)
+    if not is_known.any():
+        return np.nan
+    return float(above[is_known].sum() / below[is_known].sum())
+
+
+def _measure_neighbour(finding: NoisyNeighbour, history: History, incidents: Sequence[Incident]) -> NoisyNeighbour:
+    if finding.contention:  # It comes from an earlier scan, which saw the harm.
+        return finding
+    if finding.slowdown is None:
+        return replace(finding, contention=_diagnose_occurrence(finding))
+    aggressor = history.rows(finding.aggressor)
+    busy = _find_busy_level(aggressor[_usage_column(finding)])
+    if busy is None:
+        return finding
+    rows = history.measure_exposure(finding, busy)
+    occurrences = [each for each in incidents if each.id in finding.incidents]
+    injuries = list_injuries(finding.victim, occurrences, history.first_time)
+    finding = replace(finding, reference=_summarise_exposure(rows, aggressor, busy, injuries))
+    finding = replace(finding, slow_request_shares=_measure_slow_requests(rows))
+    return replace(finding, contention=_diagnose(finding, rows, aggressor))
+
+
+def _measure_slow_requests(rows: pd.DataFrame) -> tuple[float, float] | None:
+    """Return the share of slow requests in the quiet and in the exposed windows, if both are known."""
+    shares = []
+    for part in (_select_quiet(rows), rows[read_column(rows, "exposure") >= EXPOSED]):
+        slow = read_column(part, "slow_requests")
+        requests = read_column(part, "requests")
+        is_counted = np.isfinite(slow) & (requests > 0)
+        if not is_counted.any():
+            return None
+        shares.append(round(float(slow[is_counted].sum() / requests[is_counted].sum()), 4))
+    return shares[0], shares[1]
+
+
+def _diagnose_occurrence(finding: NoisyNeighbour) -> Contention:
+    worst = finding.worst
+    assert worst is not None
+    evidence = f"{worst.node} ran short of {SharedResource(finding.resource).label} as {finding.aggressor} used more"
+    if worst.injury.wait_share:
+        before, during = map(format_share, worst.injury.wait_share)
+        evidence += f", and {finding.victim} waited for it {during} of the time instead of {before}"
+    if finding.resource != SharedResource.CPU:
+        return Contention(kind=ContentionKind.OTHER, wait_share=0.0, evidence=evidence, nodes=[worst.node])
+    requests = None
+    if worst.injury.request is not None and worst.culprit.request is not None:
+        requests = (worst.injury.request, worst.culprit.request / worst.culprit.pods)
+    kind = ContentionKind.CPU_WAIT
+    return Contention(kind=kind, wait_share=1.0, evidence=evidence, nodes=[worst.node], requests_cores=requests)
+
+
+def _measure_other_cause(finding: OtherCause, history: History, incidents: Sequence[Incident]) -> OtherCause:
+    if isinstance(finding, MemoryLimit):
+        own = [incident for incident in incidents if incident.id in finding.incidents]
+        kills = sorted(kill for incident in own for kill in incident.victims[0].disruptions)
+        return replace(finding, grew_steadily=_grew_until_kill(history.rows(finding.victim), kills))
+    if isinstance(finding, OvercommittedNode) and finding.resource in ("", SharedResource.CPU):
+        return replace(finding, underrequested=history.find_underrequested(finding))
+    if isinstance(finding, CpuLimit) and finding.reference is None:
+        return replace(finding, reference=measure_reference(finding, history))
+    if isinstance(finding, OwnLoad):
+        return replace(finding, origin=_describe_imbalance(add_logarithms(history.rows(finding.victim))))
+    if isinstance(finding, Dependency):
+        return replace(finding, origin_state=_examine_origin(history.rows(finding.path[-1]), finding.periods))
+    return finding
+
+
+def _examine_origin(rows: pd.DataFrame, periods: Sequence[tuple[datetime, datetime]]) -> OriginState:
+    """Compare a callee's windows while its callers waited with its other windows."""
+    slow = select_periods(rows, periods)
+    own_s = measure_latency(slow)
+    usual_s = measure_latency(rows.drop(slow.index))
+    if slow.empty or (own_s and usual_s and own_s < (1 + WINDOW_MIN_EFFECT) * usual_s):
+        return OriginState.UNKNOWN
+
+    def has_risen(column: str) -> bool:
+        return bool(slow[column].mean() > np.nan_to_num(rows[column].drop(slow.index).median()) + _CLEAR_STALL)
+
+    start_s = pd.Series(read_times(rows) / 1e6, rows.index)
+    lives = start_s.groupby(rows["pod"]).agg(["min", "max"]).itertuples(name=None)
+    slow_since_s = start_s[slow.index].min()
+    if any(abs(rollout.start_s - slow_since_s) <= MARGIN_S for rollout in list_rollouts(lives)):
+        return OriginState.ROLLED_OUT
+    if has_risen("throttled_ratio"):
+        return OriginState.THROTTLED
+    if any(map(has_risen, ("cpu_pressure", "io_pressure", "memory_pressure", "node_steal_ratio"))):
+        return OriginState.SHORT
+    if slow["cpu_pressure"].notna().any():
+        return OriginState.NOT_SHORT
+    if not np.isfinite(_measure_utilisation(slow)):
+        return OriginState.UNKNOWN
+    return OriginState.SHORT if _is_full(slow) else OriginState.NOT_SHORT
+
+
+def _grew_until_kill(rows: pd.DataFrame, kills: Sequence[Disruption]) -> bool:
+    """Return whether a pod's memory rose through each quarter of the time between its start and one of the kills.
+
+    The medians of the quarters ignore the warm-up of a program, and a spike just before the kill.
+    """
+    rows = rows.dropna(subset="memory_bytes")
+    restarted_at: dict[str, datetime] = {}
+    for kill in kills[-_MAX_KILLS:]:
+        is_before = (rows["pod"] == kill.pod) & (rows["time"] < kill.at)
+        if kill.pod in restarted_at:
+            is_before &= rows["time"] > restarted_at[kill.pod]
+        restarted_at[kill.pod] = kill.at
+        memory = read_column(rows[is_before], "memory_bytes")
+        if len(memory) < _MIN_GROWTH_WINDOWS:
+            continue
+        quarters = np.array([np.median(quarter) for quarter in np.array_split(memory, 4)])
+        if (np.diff(quarters) > _MIN_GROWTH * quarters[-1]).all():
+            return True
+    return False
+
+
+def _describe_imbalance(rows: pd.DataFrame) -> str:
+    """Name uneven traffic as the cause if one replica has most of the requests at the slowest times, or return ""."""
+    by_time = rows.groupby("time")
+    requests = by_time["requests"].sum()
+    latency = by_time["latency_sum_s"].sum() / requests
+    is_slow = latency >= latency.quantile(0.9)
+    share = (by_time["requests"].max() / requests)[is_slow].median()
+    replicas = by_time.size()[is_slow].median()
+    if not share > max(0.5, _UNEVEN / replicas):
+        return ""
+    return f"uneven traffic (one replica gets {format_share(share)} of the requests)"
+
+
+def measure_reference(
+    finding: NoisyNeighbour | CpuLimit,
+    history: History,
+    occurrences: Sequence[Incident] = (),
+    until: datetime | None = None,
+) -> Reference | None:
+    """Describe the exposed windows, optionally before a time. Return None if there are too few."""
+
+    def select(rows: pd.DataFrame) -> pd.DataFrame:
+        return rows if until is None else rows[rows["time"] < until]
+
+    aggressor = select(history.rows(finding.subject.aggressor))
+    if isinstance(finding, CpuLimit):
+        busy = _find_busy_level(select(history.rows(finding.victim))["throttled_ratio"])
+    else:
+        busy = _find_busy_level(aggressor[_usage_column(finding)])
+    if busy is None:
+        return None
+    covered = [each for each in occurrences if until is None or each.start < until]
+    injuries = list_injuries(finding.victim, covered, history.first_time)
+    return _summarise_exposure(select(history.measure_exposure(finding, busy)), aggressor, busy, injuries)
+
+
+def list_injuries(
+    workload: str, incidents: Sequence[Incident], since: datetime | None = None
+) -> list[IncidentVictim]:
+    """Return a workload's entries in the incidents that slowed its requests, optionally from a time on."""
+    victims = [victim for each in incidents if since is None or each.start >= since for victim in each.victims]
+    return [victim for victim in victims if victim.workload == workload and victim.latency_s and victim.slow_requests]
+
+
+def measure_latency(rows: pd.DataFrame, injuries: Sequence[IncidentVictim] = ()) -> float | None:
+    """Return the mean latency in seconds of the requests in some windows and incidents, or None without any."""
+    measured = [(each.slow_requests, each.latency_s[1]) for each in injuries if each.latency_s]
+    requests = np.append(read_column(rows, "requests"), [count for count, _ in measured])
+    total_s = np.append(read_column(rows, "latency_sum_s"), [count * latency_s for count, latency_s in measured])
+    return _finite(_divide(total_s, requests))
+
+
+def _fit_load_slope(rows: pd.DataFrame, *covariates: Floats) -> float:
+    intercept = np.ones(len(rows))
+    log_rate = read_column(rows, "log_rate")
+    design = np.column_stack([log_rate - log_rate.mean(), *covariates, intercept])
+    coefficients, *_ = np.linalg.lstsq(design, rows["log_latency"].to_numpy(), rcond=1e-9)
+    return float(np.clip(coefficients[0], 0, 2))
+
+
+def _summarise_latency(rows: pd.DataFrame, load_slope: float) -> Latency | None:
+    level = estimate_mean(rows, "log_latency")
+    if level is None:
+        return None
+    latency_s = float(np.exp(level.value))
+    rate = float(np.exp(rows["log_rate"].mean()))
+    return Latency(latency_s=latency_s, margin=level.margin, request_rate=rate, load_slope=load_slope)
+
+
+def select_active(rows: pd.DataFrame, exposed_rate: float) -> pd.DataFrame:
+    """Return those rows of `History.measure_exposure` in which the cause is active."""
+    if "is_active" in rows:
+        return rows[rows["is_active"]]
+    return rows[rows["log_rate"] >= math.log(EXPOSED * exposed_rate)]
+
+
+def measure_circumstances(rows: pd.DataFrame, aggressor: pd.DataFrame) -> Circumstances:
+    """Describe some windows of a victim, and those of its aggressor at the same times."""
+    meanwhile = _select_meanwhile(aggressor, rows)
+    settings = {}
+    for role, own in (("victim", rows), ("aggressor", meanwhile)):
+        request, limit = (read_column(own, name) for name in _SETTINGS)
+        for last in np.flatnonzero(~np.isnan(request))[-1:]:
+            settings[f"{role}_request"] = round(float(request[last]), 3)
+            settings[f"{role}_limit"] = round(float(np.nan_to_num(limit[last])), 3)
+    return Circumstances(
+        latency_s=measure_latency(rows),
+        is_together=bool(_is_among(rows["place"].to_numpy(), meanwhile["place"].to_numpy()).any()),
+        settings=settings,
+        aggressor_cores=_find_busy_level(meanwhile["cpu_cores"]),
+    )
+
+
+def _summarise_exposure(
+    rows: pd.DataFrame, aggressor: pd.DataFrame, busy_level: float, injuries: Sequence[IncidentVictim]
+) -> Reference | None:
+    exposed = rows[read_column(rows, "exposure") >= EXPOSED]
+    if exposed.empty:
+        return None
+    slope = _fit_load_slope(rows, np.minimum(read_column(rows, "exposure"), 1))
+    latency = _summarise_latency(exposed, slope)
+    if latency is None:
+        return None
+    active = select_active(rows, latency.request_rate)
+    share = exposed["time"].nunique() / active["time"].nunique()
+    limit = _finite(_median(exposed, "cpu_limit_cores"))
+    circumstances = measure_circumstances(exposed, aggressor)
+    if injuries:  # As in the hourly loss, an incident supplies the reported latency of its own minutes.
+        unclaimed = exposed[exposed[CLAIM_COLUMN].fillna(0) == 0]
+        circumstances = replace(circumstances, latency_s=measure_latency(unclaimed, injuries))
+    return Reference(
+        **asdict(latency),
+        busy_level=busy_level,
+        exposed_share=min(share, 1.0),
+        limit_cores=limit,
+        circumstances=circumstances,
+    )
+
+
+def _measure_utilisation(rows: pd.DataFrame) -> float:
+    """Windows blur the edges of a burst, so the upper quartile is closer to the node's utilisation within it."""
+    utilisation = rows["busy_cpus"] / rows["node_cpu_cores"]
+    return _quantile(utilisation.to_numpy(), 0.75)
+
+
+def _is_full(rows: pd.DataFrame) -> bool:
+    capacity = _median(rows, "node_cpu_cores")
+    demand = _measure_utilisation(rows) * capacity
+    return bool(np.isfinite(demand)) and not has_idle_cpus(demand, capacity)
+
+
+def _measure_wait(rows: pd.DataFrame) -> float:
+    """Return the seconds waited per CPU second, in the windows in which no limit explains them."""
+    is_throttled = read_column(rows, "throttled_ratio") > _MAX_THROTTLED
+    return _divide(read_column(rows, "cpu_pressure")[~is_throttled], read_column(rows, "cpu_cores")[~is_throttled])
+
+
+def _measure_cpu_time(rows: pd.DataFrame) -> float:
+    return _divide(read_column(rows, "cpu_cores") * read_column(rows, "seconds"), read_column(rows, "requests"))
+
+
+def _select_quiet(rows: pd.DataFrame) -> pd.DataFrame:
+    """Return the calmest third of the unexposed windows. The others may be next to another aggressor."""
+    is_unexposed = read_column(rows, "exposure") <= UNEXPOSED
+    by_others = read_column(rows, "busy_cpus") - read_column(rows, "cpu_cores")
+    return rows[is_unexposed & (by_others <= _quantile(by_others[is_unexposed], 1 / 3))]
+
+
+def _diagnose(finding: NoisyNeighbour, rows: pd.DataFrame, aggressor: pd.DataFrame) -> Contention:
+    """Tell waiting for a CPU, which leaves the victim's CPU time unchanged, from running more slowly on it."""
+    exposed = rows[read_column(rows, "exposure") >= EXPOSED]
+    nodes = sorted(exposed["node"].unique())
+    if finding.resource in ("network", "disk"):
+        evidence = f"it follows the culprit's {finding.resource} usage"
+        io_waits = [_median(part, "io_pressure") for part in (exposed, _select_quiet(rows))]
+        if finding.resource == "disk" and io_waits[0] > io_waits[1]:
+            evidence += ", and waits for I/O {} of the time instead of {}".format(*map(format_share, io_waits))
+        return Contention(kind=ContentionKind.OTHER, wait_share=0.0, evidence=evidence, nodes=nodes)
+
+    # Each of these is NaN if it was not measured, and then no comparison with it holds.
+    quiet = _select_quiet(rows)
+    added_cpu_time = _measure_cpu_time(exposed) / _measure_cpu_time(quiet) - 1
+    added_wait = _measure_wait(exposed) - _measure_wait(quiet)
+    utilisation = _measure_utilisation(exposed)
+    # Compare the CPU time with the latency of the same windows, or an estimate that is too high passes for waiting.
+    slowdown = finding.slowdown or 0.0
+    added_latency = (measure_latency(exposed) or np.nan) / (measure_latency(quiet) or np.nan) - 1
+    if finding.low is not None and added_latency < slowdown:
+        slowdown = max(added_latency, finding.low)
+    unexplained = 1 - added_cpu_time / max(slowdown, WINDOW_MIN_EFFECT)
+
+    has_pressure = added_wait >= _CLEAR_WAIT
+    has_room = utilisation < _LOW_UTILISATION and not finding.at_least
+    kind = ContentionKind.UNKNOWN
+    wait_share = 0.0
+    if finding.signal == Signal.CPU_PRESSURE and finding.added_wait:
+        added_wait = finding.added_wait  # The model has separated it from the other neighbours' part.
+        kind = ContentionKind.CPU_WAIT
+        wait_share = 1.0
+    elif unexplained <= _HARDLY_WAITS or added_wait < _NO_WAIT or (has_room and not has_pressure):
+        kind = ContentionKind.OTHER
+    elif has_pressure or _is_full(exposed):
+        kind = ContentionKind.CPU_WAIT
+        wait_share = float(np.fmin(unexplained, 1.0))
+
+    meanwhile = _select_meanwhile(aggressor, exposed)
+    requests = (_median(exposed, "cpu_request_cores"), _median(meanwhile, "cpu_request_cores"))
+    evidence = _describe_evidence(utilisation, added_cpu_time, added_wait)
+    contention = Contention(kind=kind, wait_share=wait_share, evidence=evidence, nodes=nodes)
+    if np.isfinite(requests).all():
+        return replace(contention, requests_cores=requests)
+    return contention
+
+
+def _describe_evidence(utilisation: float, added_cpu_time: float, added_wait: float) -> str:
+    facts = ["the node's load is unknown"]
+    if np.isfinite(utilisation):
+        facts = [f"the node was {100 * min(utilisation, 1):.0f} % busy"]
+    if np.isfinite(added_cpu_time):
+        facts.append(f"CPU time per request changed by {format_change(added_cpu_time)}")
+    if np.isfinite(added_wait):
+        facts.append(f"waiting changed by {added_wait:+.2f} s per CPU second")
+    return ", and ".join(facts)

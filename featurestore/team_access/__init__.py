@@ -1,0 +1,1 @@
+"""Team access: what a user who may read only one namespace sees of a snapshot."""
