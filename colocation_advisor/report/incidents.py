@@ -7,7 +7,7 @@ from typing import Final
 
 from colocation_advisor.report.blocks import Block, IncidentStory, Paragraph, Section
 from featurestore.findings.ranking import omit_kinds
-from featurestore.incidents.occurrences import group_repeats
+from featurestore.incidents.history.occurrences import group_repeats
 from featurestore.records.causes import CAUSES, Cause, IncidentCause
 from featurestore.records.findings import Findings
 from featurestore.records.incidents import (

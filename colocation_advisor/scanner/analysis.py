@@ -21,9 +21,9 @@ from featurestore.arrow_conversion import to_frame
 from featurestore.findings.node_map import read_node_map
 from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
 from featurestore.findings.ranking import Evidence
-from featurestore.incidents.claims import list_claims, mark_windows
-from featurestore.incidents.loss import tabulate_loss
-from featurestore.incidents.occurrences import select_period, select_victims
+from featurestore.incidents.history.claims import list_claims, mark_windows
+from featurestore.incidents.history.loss import tabulate_loss
+from featurestore.incidents.history.occurrences import select_period, select_victims
 from featurestore.loss.attribution import KnownCause, list_causes
 from featurestore.loss.calls import list_call_claims, list_confirmed
 from featurestore.loss.rollouts import find_slow_revisions

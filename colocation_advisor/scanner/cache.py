@@ -20,7 +20,7 @@ from duckdb import DuckDBPyConnection
 from filelock import FileLock
 
 from colocation_advisor.scanner.connection import ClusterView
-from featurestore.incidents.occurrences import select_period
+from featurestore.incidents.history.occurrences import select_period
 from featurestore.records.incidents import Incident
 from featurestore.store import collected_windows, damaged_files, incident_queries, ingest, migrations
 from featurestore.store.database import Store

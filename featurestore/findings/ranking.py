@@ -16,7 +16,7 @@ from featurestore.arrow_conversion import to_frame, to_records
 from featurestore.findings.dependencies import list_dependencies
 from featurestore.findings.harm import add_harm, weigh_harm
 from featurestore.findings.loss_rows import identify_loss, list_periods
-from featurestore.incidents.occurrences import drop_repeated_plots, select_period, select_victims
+from featurestore.incidents.history.occurrences import drop_repeated_plots, select_period, select_victims
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import SlowRevision, WorstOccurrence
 from featurestore.records.findings import (

@@ -11,12 +11,12 @@ from typing import Final
 import numpy as np
 from msgspec.structs import replace
 
-from featurestore.incidents import memory
-from featurestore.incidents.exits import SKEW_S, find_running
-from featurestore.incidents.occurrences import is_parallel, is_same, select_victims, shows_start
+from featurestore.incidents.culprits.steady_usage import REMAINING_USAGE
+from featurestore.incidents.history.occurrences import is_parallel, is_same, select_victims, shows_start
+from featurestore.incidents.lifecycle.exits import SKEW_S, find_running
 from featurestore.incidents.procedure import find_end, find_episodes
-from featurestore.incidents.resources import RESOURCES
-from featurestore.incidents.steady_usage import REMAINING_USAGE
+from featurestore.incidents.shortages import memory
+from featurestore.incidents.shortages.resources import RESOURCES
 from featurestore.incidents.steps import widen
 from featurestore.incidents.victims import Episode, PodHarm, Symptoms, describe_victim, find_suffering
 from featurestore.records.incidents import Incident, IncidentVictim, SharedResource, rank_harm, sort_victims

@@ -7,7 +7,7 @@ from typing import Final
 import numpy as np
 
 from featurestore.array_types import Floats
-from featurestore.incidents.accounting import UsageLedger
+from featurestore.incidents.culprits.accounting import UsageLedger
 from featurestore.incidents.steps import first_known, highest, quantile, to_optional
 from featurestore.incidents.victims import Episode, PodHarm, Symptoms
 from featurestore.records.incidents import NO_POD, OTHER_PODS, HarmLine, IncidentPlot

@@ -11,8 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.array_types import Floats, Mask
-from featurestore.incidents import memory, shortages
-from featurestore.incidents.exits import (
+from featurestore.incidents.lifecycle.exits import (
     EVICTION_SIGNALS,
     SKEW_S,
     ExitKind,
@@ -20,8 +19,9 @@ from featurestore.incidents.exits import (
     find_running,
     list_casualties,
 )
-from featurestore.incidents.joint_failures import group_onsets, list_onsets
-from featurestore.incidents.resources import RESOURCES
+from featurestore.incidents.lifecycle.joint_failures import group_onsets, list_onsets
+from featurestore.incidents.shortages import detection, memory
+from featurestore.incidents.shortages.resources import RESOURCES
 from featurestore.incidents.steps import divide, find_runs, highest, quantile, trailing_max, widen
 from featurestore.incidents.victims import MIN_RISE, SLOW
 from pipeline.node_timeline import LOOP_GAP_S, NodeKey, NodeSeries, NodeTimeline, PodKey, PodSeries, TimelinePod
@@ -174,7 +174,7 @@ def _fill_from_callers(rows: pd.DataFrame, calls: pa.Table) -> set[str]:
 
 def _find_full_cpus(rows: pd.DataFrame) -> Mask:
     of_pods = rows.groupby(["node", "step"], observed=True)["cpu_cores"].transform("sum")
-    return np.fmax(divide(of_pods, rows["node_cpu_cores"]), rows["node_busy_ratio"].to_numpy()) >= shortages.FULL_CPU
+    return np.fmax(divide(of_pods, rows["node_cpu_cores"]), rows["node_busy_ratio"].to_numpy()) >= detection.FULL_CPU
 
 
 def _find_saturation(timeline: NodeTimeline) -> Mask:
@@ -252,7 +252,7 @@ def _find_unreported_kills(overview: NodeTimeline) -> Mask:
     """Return when the node counted a kill, but no container died of one."""
     kills = [casualty for casualty in list_casualties(overview) if casualty.kind is ExitKind.KILL]
     skew = overview.count_steps(SKEW_S)
-    return (overview[NodeSeries.OOM_KILLS] > 0) & ~widen(shortages.mark_casualties(overview, kills), skew, skew)
+    return (overview[NodeSeries.OOM_KILLS] > 0) & ~widen(detection.mark_casualties(overview, kills), skew, skew)
 
 
 def _find_steady_memory(overview: NodeTimeline) -> Mask:
@@ -278,7 +278,7 @@ def _find_disruptions(overview: NodeTimeline, is_saturated: Mask, is_memory_full
     for group in group_onsets(overview, list(list_onsets(overview, casualties))):
         rows = {each.row for each in group}
         exits = [each for each in casualties if each.row in rows and 0 <= each.at - group[0].at <= _READ_COST_S]
-        disruptions |= shortages.mark_casualties(overview, exits)
+        disruptions |= detection.mark_casualties(overview, exits)
     earlier: dict[int, list[float]] = {}
     for casualty in casualties:
         times = earlier.setdefault(casualty.row, [-np.inf, -np.inf])

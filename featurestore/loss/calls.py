@@ -17,7 +17,7 @@ from scipy import ndimage, sparse
 
 from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import to_floats, to_frame
-from featurestore.incidents.claims import ClaimedTime
+from featurestore.incidents.history.claims import ClaimedTime
 from featurestore.loss.traffic import MIN_SLOWDOWN, Clock, Traffic, find_usual, group_rows
 from featurestore.numeric.coincidence import MIN_AGREEMENT, coincides, measure_agreement
 from featurestore.records.findings import identify_slow_callee

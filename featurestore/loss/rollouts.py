@@ -17,7 +17,7 @@ import pyarrow.compute as pc
 from scipy.spatial import KDTree
 
 from featurestore.arrow_conversion import to_floats, to_frame, to_micros
-from featurestore.incidents.claims import ClaimedTime, mark_windows
+from featurestore.incidents.history.claims import ClaimedTime, mark_windows
 from featurestore.records.finding_parts import SlowRevision
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
 from featurestore.windows.panel.panel import is_plausible_latency

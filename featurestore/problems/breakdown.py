@@ -22,8 +22,8 @@ from featurestore.findings.harm import add_harm
 from featurestore.findings.impact import is_only_estimated
 from featurestore.findings.loss_rows import cut_loss
 from featurestore.findings.ranking import omit_kinds, shorten_names
-from featurestore.incidents import loss as incident_loss
-from featurestore.incidents.occurrences import select_period, select_victims
+from featurestore.incidents.history import loss as incident_loss
+from featurestore.incidents.history.occurrences import select_period, select_victims
 from featurestore.problems.grouping import find_coinciding_problem, list_problems
 from featurestore.problems.titles import describe_harm, describe_origin, describe_path
 from featurestore.records.causes import CAUSES, Cause, Scope

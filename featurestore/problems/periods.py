@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 
 from featurestore.arrow_conversion import to_floats
 from featurestore.findings.loss_rows import identify_loss, index_subjects, select_causes, select_loss
-from featurestore.incidents import loss as incident_loss
+from featurestore.incidents.history import loss as incident_loss
 from featurestore.numeric.minutes import MinuteIndex
 from featurestore.records.causes import Cause
 from featurestore.records.findings import Findings

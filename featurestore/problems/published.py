@@ -19,7 +19,7 @@ from featurestore.findings.harm import add_harm
 from featurestore.findings.loss_rows import filter_loss, select_loss
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.findings.ranking import Evidence, build_findings, group_neighbours
-from featurestore.incidents.occurrences import drop_repeated_plots, select_period
+from featurestore.incidents.history.occurrences import drop_repeated_plots, select_period
 from featurestore.problems.grouping import add_problems
 from featurestore.proofs.course import read_courses
 from featurestore.proofs.states import judge_state

@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from featurestore.arrow_conversion import to_frame
-from featurestore.incidents.claims import ClaimedTime, mark_windows
+from featurestore.incidents.history.claims import ClaimedTime, mark_windows
 from featurestore.loss.activations import measure_activations
 from featurestore.loss.attribution import KnownCause, group_causes, list_causes
 from featurestore.loss.windows import measure_windows

@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.incidents.claims import ClaimedTime, list_claims, mark_windows
+from featurestore.incidents.history.claims import ClaimedTime, list_claims, mark_windows
 from featurestore.loss.calls import list_call_claims
 from featurestore.microseconds import MICROSECOND, to_micros
 from featurestore.registry import slices

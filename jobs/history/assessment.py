@@ -24,7 +24,7 @@ from featurestore.findings.impact import add_impact
 from featurestore.findings.loss_rows import select_loss
 from featurestore.findings.memory_excess import MemoryExcess, find_memory_excess
 from featurestore.findings.ranking import Evidence, build_findings
-from featurestore.incidents.claims import list_claims, mark_windows
+from featurestore.incidents.history.claims import list_claims, mark_windows
 from featurestore.problems.alerts import AlertOptions, update_alerts
 from featurestore.problems.grouping import add_problems, join_findings, link_actions
 from featurestore.proofs import baseline_check, retest

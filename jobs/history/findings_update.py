@@ -19,7 +19,7 @@ from filelock import FileLock
 from msgspec.structs import replace
 
 from featurestore.findings.ranking import Evidence
-from featurestore.incidents.claims import list_claims
+from featurestore.incidents.history.claims import list_claims
 from featurestore.loss import rollouts
 from featurestore.loss.services import measure_services
 from featurestore.problems import published

@@ -16,9 +16,9 @@ import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from featurestore.array_types import Mask
-from featurestore.incidents import loss
 from featurestore.incidents.continuation import continue_incidents
-from featurestore.incidents.occurrences import LOOP_GAP, is_plain_exit, is_same, update_occurrences
+from featurestore.incidents.history import loss
+from featurestore.incidents.history.occurrences import LOOP_GAP, is_plain_exit, is_same, update_occurrences
 from featurestore.incidents.procedure import find_incidents, needs_earlier_day, needs_usage_outside_pods
 from featurestore.incidents.screening import Urgency, WindowTimelines, find_clues, select_clues
 from featurestore.incidents.steps import find_runs

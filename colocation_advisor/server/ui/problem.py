@@ -32,7 +32,7 @@ from colocation_advisor.server.ui.parts import (
     render_workload_usage,
 )
 from featurestore.findings.acceptance import identify_acceptance, index_acceptances, list_annotation_errors
-from featurestore.incidents.occurrences import group_repeats
+from featurestore.incidents.history.occurrences import group_repeats
 from featurestore.problems.grouping import list_problems
 from featurestore.problems.published import read_incidents, read_plan, read_plots
 from featurestore.problems.titles import name_cause

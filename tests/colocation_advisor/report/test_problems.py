@@ -18,7 +18,7 @@ from colocation_advisor.report.plan_outline import format_gain, outline_action_p
 from colocation_advisor.report.problems import outline_problems
 from colocation_advisor.report.terminal import render_summary
 from featurestore.findings.ranking import Evidence, build_findings
-from featurestore.incidents.loss import tabulate_loss
+from featurestore.incidents.history.loss import tabulate_loss
 from featurestore.problems.grouping import add_problems, list_problems
 from featurestore.records.causes import IncidentCause
 from featurestore.records.finding_parts import (

@@ -8,9 +8,9 @@ import pyarrow as pa
 import pytest
 from msgspec.structs import replace
 
-from featurestore.incidents.claims import list_claims, mark_windows
-from featurestore.incidents.loss import tabulate_loss
-from featurestore.incidents.occurrences import select_period, update_occurrences
+from featurestore.incidents.history.claims import list_claims, mark_windows
+from featurestore.incidents.history.loss import tabulate_loss
+from featurestore.incidents.history.occurrences import select_period, update_occurrences
 from featurestore.proofs.measurements import History
 from featurestore.proofs.retest import describe_finished_job
 from featurestore.records.causes import IncidentCause

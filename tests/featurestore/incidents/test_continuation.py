@@ -8,7 +8,7 @@ import pytest
 
 from colocation_advisor.report.incidents import tell_incident
 from featurestore.incidents.continuation import continue_incidents
-from featurestore.incidents.occurrences import update_occurrences
+from featurestore.incidents.history.occurrences import update_occurrences
 from featurestore.incidents.procedure import find_incidents
 from featurestore.records.incidents import Incident
 from pipeline.counted_resources import CONNTRACK

@@ -6,7 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from featurestore.incidents.occurrences import join_crash_loops
+from featurestore.incidents.history.occurrences import join_crash_loops
 from featurestore.incidents.procedure import find_incidents
 from pipeline.counted_resources import CONNTRACK
 from pipeline.node_timeline import NodeSeries as N

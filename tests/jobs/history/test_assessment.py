@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from colocation_advisor.report.terminal import render_summary
 from featurestore.findings.ranking import Evidence
-from featurestore.incidents.loss import tabulate_loss
+from featurestore.incidents.history.loss import tabulate_loss
 from featurestore.records.causes import IncidentCause
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import HOURLY_LOSS

@@ -7,7 +7,7 @@ from typing import Final
 import numpy as np
 
 from featurestore.array_types import Floats, Mask
-from featurestore.incidents.exits import SKEW_S, Casualty, find_running
+from featurestore.incidents.lifecycle.exits import SKEW_S, Casualty, find_running
 from featurestore.incidents.steps import divide, highest, quantile, trailing_max
 from pipeline.counted_resources import FULL_SHARE, CountedResource
 from pipeline.node_timeline import SATURATED_DISK_QUEUE, SATURATED_DISK_SHARE, NodeSeries, NodeTimeline, PodSeries

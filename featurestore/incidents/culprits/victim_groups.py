@@ -7,8 +7,8 @@ for an hour. The growth is therefore measured for each victim by itself, while i
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 
-from featurestore.incidents.accounting import UsageGrowth, UsageLedger
-from featurestore.incidents.blame import SUSPECT_SHARE, exclude_consumers, list_accusable, list_consumers
+from featurestore.incidents.culprits.accounting import UsageGrowth, UsageLedger
+from featurestore.incidents.culprits.blame import SUSPECT_SHARE, exclude_consumers, list_accusable, list_consumers
 from featurestore.incidents.victims import Episode, PodHarm
 
 MeasureGrowth = Callable[[Episode, UsageLedger, Sequence[PodHarm]], tuple[UsageLedger, UsageGrowth]]

@@ -13,11 +13,11 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from featurestore.incidents import memory
-from featurestore.incidents.exits import EXHAUSTED, SKEW_S, STOP_CODES, Casualty, ExitKind
-from featurestore.incidents.joint_failures import count_companions, is_joint_failure
-from featurestore.incidents.memory import FULL, NEARLY_FULL, MemoryEvidence
-from featurestore.incidents.shortages import Shortage, is_space_full, mark_casualties
+from featurestore.incidents.lifecycle.exits import EXHAUSTED, SKEW_S, STOP_CODES, Casualty, ExitKind
+from featurestore.incidents.lifecycle.joint_failures import count_companions, is_joint_failure
+from featurestore.incidents.shortages import memory
+from featurestore.incidents.shortages.detection import Shortage, is_space_full, mark_casualties
+from featurestore.incidents.shortages.memory import FULL, NEARLY_FULL, MemoryEvidence
 from featurestore.records.causes import Cause
 from featurestore.records.incidents import SharedResource
 from pipeline.counted_resources import COUNTED_RESOURCES

@@ -13,9 +13,9 @@ from typing import Final
 import numpy as np
 
 from featurestore.array_types import Floats, Ints, Mask
-from featurestore.incidents.exits import EXHAUSTED, SKEW_S, Casualty, ExitKind, find_running
-from featurestore.incidents.rollouts import remove_overlaps
-from featurestore.incidents.shortages import SEVERE_WAIT, Shortage, measure_io
+from featurestore.incidents.lifecycle.exits import EXHAUSTED, SKEW_S, Casualty, ExitKind, find_running
+from featurestore.incidents.lifecycle.rollouts import remove_overlaps
+from featurestore.incidents.shortages.detection import SEVERE_WAIT, Shortage, measure_io
 from featurestore.incidents.steps import (
     divide,
     extend_while,

@@ -13,12 +13,13 @@ import numpy as np
 from msgspec import structs
 
 from featurestore.array_types import Floats
-from featurestore.incidents import node_evidence
-from featurestore.incidents.accounting import UsageGrowth, UsageLedger
-from featurestore.incidents.consumers import describe_consumers
-from featurestore.incidents.exits import SKEW_S, find_running
-from featurestore.incidents.rollouts import measure_overlap
-from featurestore.incidents.steady_usage import find_rereading_limit, find_steady_culprit
+from featurestore.incidents.culprits import node_evidence
+from featurestore.incidents.culprits.accounting import UsageGrowth, UsageLedger
+from featurestore.incidents.culprits.consumers import describe_consumers
+from featurestore.incidents.culprits.steady_usage import find_rereading_limit, find_steady_culprit
+from featurestore.incidents.culprits.weighted_growth import sum_weights, weigh_growth
+from featurestore.incidents.lifecycle.exits import SKEW_S, find_running
+from featurestore.incidents.lifecycle.rollouts import measure_overlap
 from featurestore.incidents.steps import divide, highest, list_true, mean, quantile, sum_rows, to_optional
 from featurestore.incidents.victims import (
     SLOW,
@@ -29,7 +30,6 @@ from featurestore.incidents.victims import (
     is_confirmed,
     may_wait_for_own_limit,
 )
-from featurestore.incidents.weighted_growth import sum_weights, weigh_growth
 from featurestore.records.causes import Cause
 from featurestore.records.incidents import LASTING, REREADING, IncidentConsumer, SharedResource
 from pipeline.formats import format_share

@@ -7,8 +7,8 @@ import numpy as np
 from msgspec import structs
 
 from featurestore.array_types import Floats
-from featurestore.incidents.accounting import NEW_S, Reservations, UsageGrowth, UsageLedger
-from featurestore.incidents.exits import SKEW_S, find_running
+from featurestore.incidents.culprits.accounting import NEW_S, Reservations, UsageGrowth, UsageLedger
+from featurestore.incidents.lifecycle.exits import SKEW_S, find_running
 from featurestore.incidents.steps import highest, quantile, to_optional
 from featurestore.incidents.victims import Episode
 from featurestore.records.incidents import IncidentConsumer, SharedResource

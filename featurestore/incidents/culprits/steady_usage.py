@@ -10,10 +10,10 @@ import numpy as np
 from msgspec import structs
 
 from featurestore.array_types import Floats
-from featurestore.incidents import memory
-from featurestore.incidents.accounting import UsageGrowth, UsageLedger
-from featurestore.incidents.consumers import describe_consumers
-from featurestore.incidents.shortages import FULL_CPU
+from featurestore.incidents.culprits.accounting import UsageGrowth, UsageLedger
+from featurestore.incidents.culprits.consumers import describe_consumers
+from featurestore.incidents.shortages import memory
+from featurestore.incidents.shortages.detection import FULL_CPU
 from featurestore.incidents.steps import highest, list_true, mean, quantile, sum_rows
 from featurestore.incidents.victims import Episode
 from featurestore.records.incidents import IncidentConsumer, SharedResource

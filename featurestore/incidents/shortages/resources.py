@@ -10,8 +10,8 @@ from typing import Final
 import numpy as np
 
 from featurestore.array_types import Floats
-from featurestore.incidents import memory, shortages
-from featurestore.incidents.exits import Casualty
+from featurestore.incidents.lifecycle.exits import Casualty
+from featurestore.incidents.shortages import detection, memory
 from featurestore.records.incidents import SharedResource
 from pipeline.counted_resources import COUNTED_RESOURCES, CountedResource
 from pipeline.node_timeline import NodeKey, NodeSeries, NodeTimeline, PodKey, PodSeries, TimelinePod
@@ -47,7 +47,7 @@ class ResourceModel:
     """
 
     name: SharedResource
-    find_shortage: Callable[[NodeTimeline, Sequence[Casualty]], shortages.Shortage]
+    find_shortage: Callable[[NodeTimeline, Sequence[Casualty]], detection.Shortage]
     usage: _Measure
     total: _Measure
     limits_node: Callable[[NodeTimeline, slice], bool] = lambda timeline, steps: True
@@ -79,7 +79,7 @@ def _model_counted(resource: CountedResource) -> ResourceModel:
 
     return ResourceModel(
         name=SharedResource(resource.name),
-        find_shortage=partial(shortages.find_count_shortage, resource),
+        find_shortage=partial(detection.find_count_shortage, resource),
         usage=itemgetter(resource.of_pods) if resource.pod_usage else measure_nothing,
         can_delay=not resource.ends_processes,
         is_per_device=not resource.pod_usage,
@@ -117,8 +117,8 @@ RESOURCES: Final = (
     ),
     ResourceModel(
         name=SharedResource.DISK_SPACE,
-        find_shortage=shortages.find_space_shortage,
-        usage=shortages.estimate_space,
+        find_shortage=detection.find_space_shortage,
+        usage=detection.estimate_space,
         total=itemgetter(NodeSeries.SPACE_USED),
         capacity=itemgetter(NodeSeries.SPACE_TOTAL),
         min_growth=32 * 2**20,
@@ -135,8 +135,8 @@ RESOURCES: Final = (
     *map(_model_counted, COUNTED_RESOURCES.values()),
     ResourceModel(
         name=SharedResource.DISK,
-        find_shortage=shortages.find_disk_shortage,
-        usage=lambda timeline: shortages.measure_io(timeline, PodSeries.DISK_WORK),
+        find_shortage=detection.find_disk_shortage,
+        usage=lambda timeline: detection.measure_io(timeline, PodSeries.DISK_WORK),
         total=itemgetter(NodeSeries.DISK_WORK),
         min_growth=2**20,
         of_services=PodSeries.DISK_WORK,
@@ -152,7 +152,7 @@ RESOURCES: Final = (
     ),
     ResourceModel(
         name=SharedResource.CPU,
-        find_shortage=shortages.find_cpu_shortage,
+        find_shortage=detection.find_cpu_shortage,
         usage=itemgetter(PodSeries.CPU),
         total=lambda timeline: timeline[NodeSeries.CPU_BUSY] * timeline[NodeSeries.CORES],
         capacity=itemgetter(NodeSeries.CORES),

@@ -7,10 +7,10 @@ from typing import Final
 import numpy as np
 
 from featurestore.array_types import Floats, Mask
-from featurestore.incidents.exits import SKEW_S, Casualty, find_running
-from featurestore.incidents.resources import ResourceModel
-from featurestore.incidents.rollouts import find_replacements, remove_overlaps
-from featurestore.incidents.shortages import Shortage
+from featurestore.incidents.lifecycle.exits import SKEW_S, Casualty, find_running
+from featurestore.incidents.lifecycle.rollouts import find_replacements, remove_overlaps
+from featurestore.incidents.shortages.detection import Shortage
+from featurestore.incidents.shortages.resources import ResourceModel
 from featurestore.incidents.steps import (
     divide,
     fill_forward,

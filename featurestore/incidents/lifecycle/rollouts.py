@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from featurestore.array_types import Floats
-from featurestore.incidents.exits import find_running
+from featurestore.incidents.lifecycle.exits import find_running
 from pipeline.node_timeline import NodeTimeline, ReportedStatus
 from pipeline.objects.workloads import is_batch
 

@@ -4,9 +4,9 @@ from typing import Final
 
 import numpy as np
 
-from featurestore.incidents.accounting import UsageGrowth, UsageLedger
-from featurestore.incidents.exits import SKEW_S
-from featurestore.incidents.shortages import HIGH_STEAL
+from featurestore.incidents.culprits.accounting import UsageGrowth, UsageLedger
+from featurestore.incidents.lifecycle.exits import SKEW_S
+from featurestore.incidents.shortages.detection import HIGH_STEAL
 from featurestore.incidents.steps import divide, highest, mean, quantile, to_optional
 from featurestore.incidents.victims import Episode
 from featurestore.records.incidents import IncidentConsumer, SharedResource

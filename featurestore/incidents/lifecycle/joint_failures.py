@@ -7,7 +7,7 @@ from typing import Final
 import numpy as np
 from scipy.special import pdtrc
 
-from featurestore.incidents.exits import SKEW_S, Casualty, ExitKind, find_running
+from featurestore.incidents.lifecycle.exits import SKEW_S, Casualty, ExitKind, find_running
 from pipeline.node_timeline import LOOP_GAP_S, SETTLED_S, NodeTimeline
 
 #: This many workloads that fail together are a problem, even without a known cause.

@@ -1,0 +1,1 @@
+"""Whose usage explains a shortage. `blame` decides, from the evidence that the other modules measure."""

@@ -1,0 +1,1 @@
+"""Finished incidents over time: their repeats, their loss, and the windows that they claim."""
