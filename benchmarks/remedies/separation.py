@@ -22,10 +22,11 @@ from rules.affinity.node_terms import HOSTNAME
 from rules.affinity.pod_terms import MAX_TOTAL_WEIGHT, split_weight
 from rules.affinity.replica_spreading import ZONE
 from rules.remedies import edits
+from rules.remedies.drafts import Draft
 from rules.remedies.model.cluster import Cluster as PlannedCluster
 from rules.remedies.model.scores import PREFERRED
 from rules.remedies.plan import build_state
-from rules.remedies.state import Blocked, Draft
+from rules.remedies.state import Blocked
 
 CLUSTERS, _BATCH, _SEED = 200, 25, 2_000
 _PODS, _DEPLOYMENTS = "/api/v1/namespaces/default/pods", "/apis/apps/v1/namespaces/default/deployments"

@@ -24,16 +24,10 @@ from featurestore.records.verdicts import Signal
 from pipeline.formats import format_change, format_cores, format_duration_change
 from pipeline.workload_names import FOREIGN_WORKLOAD, replace_names
 from rules.remedies.cpu_weights import build_model
+from rules.remedies.drafts import Draft, Option
 from rules.remedies.model.autoscalers import count_max_replicas
 from rules.remedies.options.reserve import list_memory_notes
-from rules.remedies.state import (
-    Draft,
-    Option,
-    PlanState,
-    count_nodes,
-    join_names,
-    list_victims,
-)
+from rules.remedies.state import PlanState, count_nodes, join_names, list_victims
 
 _REASONS: Final = {
     ContentionKind.CPU_WAIT: "{victim} waits for a CPU: {evidence}.",

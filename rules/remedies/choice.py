@@ -19,6 +19,7 @@ from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import ActionKind, Change
 from featurestore.records.findings import Finding
 from rules.remedies.comparison import compare_options, is_worthwhile
+from rules.remedies.drafts import Option
 from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.options import (
     advice,
@@ -36,14 +37,7 @@ from rules.remedies.options import (
     reserve,
     restrain,
 )
-from rules.remedies.state import (
-    MAX_CHANGED,
-    STALL_DISCOUNT,
-    Blocked,
-    Option,
-    PlanState,
-    importance,
-)
+from rules.remedies.state import MAX_CHANGED, STALL_DISCOUNT, Blocked, PlanState, importance
 
 
 class Remedy(NamedTuple):

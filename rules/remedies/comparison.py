@@ -7,14 +7,8 @@ from featurestore.findings.harm import rank_urgency
 from featurestore.records.finding_parts import ComparedOption
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.impact import IMPACT
-from rules.remedies.state import (
-    Option,
-    PlanState,
-    is_cpu_wait,
-    is_disruptive,
-    lost_seconds,
-    weigh_delay,
-)
+from rules.remedies.drafts import Option
+from rules.remedies.state import PlanState, is_cpu_wait, is_disruptive, lost_seconds, weigh_delay
 
 DOING_NOTHING: Final = ComparedOption(title="Do nothing.", gain_share=0.0, losers="The victims, as today")
 

@@ -32,6 +32,7 @@ from rules.remedies.delivery.commands import (
 )
 from rules.remedies.delivery.helm_values import CPU_TARGET, Setting, guess_values, list_settings, merge_values
 from rules.remedies.delivery.managers import Manager, find_release, is_applied_by_kubectl
+from rules.remedies.drafts import Draft
 from rules.remedies.model import autoscalers
 from rules.remedies.model.cluster import POLICY, Cluster, kind_of
 from rules.remedies.model.errors import ErrorBoundary
@@ -52,7 +53,7 @@ from rules.remedies.model.rollout import restart
 from rules.remedies.model.schedules import read_job_spec
 from rules.remedies.model.scores import PREFERRED
 from rules.remedies.safety import check_proposal, check_safety
-from rules.remedies.state import Blocked, Draft, PlanState, count_nodes, describe_step, join_names
+from rules.remedies.state import Blocked, PlanState, count_nodes, describe_step, join_names
 from rules.remedies.transition import Transition
 from rules.view.workloads import LabelSelector
 

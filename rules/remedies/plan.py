@@ -30,6 +30,7 @@ from rules.remedies.comparison import compare_options
 from rules.remedies.cpu_weights import with_true_requests
 from rules.remedies.delivery.helm_values import ValuesFinder
 from rules.remedies.delivery.managers import find_release
+from rules.remedies.drafts import Option, list_exposed
 from rules.remedies.kept_fixes import holds, identify_group, list_members, record_entry
 from rules.remedies.model.cluster import Cluster, OutOfRollouts, RolloutBudget
 from rules.remedies.model.errors import ErrorBoundary
@@ -40,16 +41,7 @@ from rules.remedies.options import (
     restrain,
 )
 from rules.remedies.prerequisites import Step, find_prerequisites, find_repeated_steps
-from rules.remedies.state import (
-    Option,
-    PlanState,
-    importance,
-    is_disruptive,
-    join_names,
-    list_exposed,
-    list_victims,
-    warrants_nodes,
-)
+from rules.remedies.state import PlanState, importance, is_disruptive, join_names, list_victims, warrants_nodes
 
 #: The cluster's plan may play this many rollouts. The plans of the teams share as many, but each gets the minimum.
 MAX_ROLLOUTS: Final = 8000

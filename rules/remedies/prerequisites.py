@@ -5,9 +5,10 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from featurestore.records.finding_parts import Change
+from rules.remedies.drafts import Draft
 from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.safety import check_safety
-from rules.remedies.state import Blocked, Draft, PlanState
+from rules.remedies.state import Blocked, PlanState
 
 
 class Step(NamedTuple):

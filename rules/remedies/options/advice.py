@@ -23,8 +23,9 @@ from featurestore.records.incidents import ResourceKind, SharedResource
 from featurestore.records.shortage_wording import SHORTAGE_WORDING
 from pipeline.formats import format_bytes
 from pipeline.workload_names import FOREIGN_WORKLOAD
+from rules.remedies.drafts import Draft, Option
 from rules.remedies.options import drain_node, raise_memory_limit
-from rules.remedies.state import Draft, Option, PlanState, join_names, list_victims
+from rules.remedies.state import PlanState, join_names, list_victims
 
 #: The kind, the title and the reason, by cause.
 _ADVICE: Final = {

@@ -15,6 +15,7 @@ from pipeline.errors import BadInput
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Node, Taint
 from rules.framework.advice import Json
+from rules.remedies.drafts import Draft
 from rules.remedies.edits import join_pool
 from rules.remedies.model.cluster import (
     ALL_FILTERS,
@@ -29,7 +30,7 @@ from rules.remedies.model.pod_cpu import list_containers
 from rules.remedies.options import drain_node
 from rules.remedies.options.dedicate_nodes import POOL_KEY, build_placement, has_placement
 from rules.remedies.safety import check_safety, has_consent, is_annotated
-from rules.remedies.state import Blocked, Draft, PlanState, is_disruptive
+from rules.remedies.state import Blocked, PlanState, is_disruptive
 from rules.remedies.transition import Transition
 
 #: With the value "true" on a workload or its pod template, its owner accepts that it moves to the pool.

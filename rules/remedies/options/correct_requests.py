@@ -7,9 +7,10 @@ from statistics import median
 from featurestore.records.finding_parts import ActionKind, Change
 from featurestore.records.findings import OvercommittedNode
 from pipeline.formats import format_number
+from rules.remedies.drafts import Draft, Option
 from rules.remedies.edits import require_order, set_request
 from rules.remedies.model.pod_cpu import round_up
-from rules.remedies.state import Blocked, Draft, Option, PlanState, count_nodes, join_names, warrants_nodes
+from rules.remedies.state import Blocked, PlanState, count_nodes, join_names, warrants_nodes
 
 
 def propose(state: PlanState, findings: Sequence[OvercommittedNode]) -> Option | None:

@@ -24,6 +24,7 @@ from pipeline.workload_names import WorkloadName
 from rules.affinity.node_terms import HOSTNAME
 from rules.affinity.replica_spreading import ZONE
 from rules.framework.advice import Json
+from rules.remedies.drafts import Draft, Option
 from rules.remedies.edits import require_order, set_placement
 from rules.remedies.model.autoscalers import count_max_replicas
 from rules.remedies.model.cluster import POLICY, kind_of
@@ -33,8 +34,6 @@ from rules.remedies.model.scores import PREFERRED
 from rules.remedies.safety import MIN_SPREAD
 from rules.remedies.state import (
     Blocked,
-    Draft,
-    Option,
     PlanState,
     count_nodes,
     is_cpu_wait,

@@ -14,10 +14,11 @@ from pipeline.workload_names import WorkloadName
 from rules.framework.advice import Json
 from rules.framework.request import MIRROR_ANNOTATION
 from rules.remedies.delivery.commands import kubectl
+from rules.remedies.drafts import Draft, Option
 from rules.remedies.edits import replace_pods
 from rules.remedies.model.cluster import Cluster, kind_of
 from rules.remedies.model.patches import read_mapping
-from rules.remedies.state import Blocked, Draft, Option, PlanState, count_nodes, join_names
+from rules.remedies.state import Blocked, PlanState, count_nodes, join_names
 from rules.view.workloads import LabelSelector
 
 REASON: Final = "No pod explains its slowness. Look for CPU steal or a process outside pods."

@@ -5,10 +5,11 @@ from typing import Final
 
 from featurestore.records.finding_parts import ActionKind
 from featurestore.records.findings import NoisyNeighbour
+from rules.remedies.drafts import Draft, Option
 from rules.remedies.edits import require_order, set_request
 from rules.remedies.model.pod_cpu import round_up
 from rules.remedies.options.correct_requests import describe_correction
-from rules.remedies.state import Draft, Option, PlanState, is_cpu_wait, list_victims
+from rules.remedies.state import PlanState, is_cpu_wait, list_victims
 
 #: The aggressor must use at least this multiple of its request.
 _MIN_EXCESS: Final = 2

@@ -8,9 +8,10 @@ from featurestore.records.finding_parts import ActionKind
 from featurestore.records.findings import NoisyNeighbour
 from pipeline.formats import format_cores
 from rules.remedies.cpu_weights import build_model, predict_shares
+from rules.remedies.drafts import Draft, Option
 from rules.remedies.edits import set_request
 from rules.remedies.model.pod_cpu import ROUND_VALUES
-from rules.remedies.state import Blocked, Draft, Option, PlanState
+from rules.remedies.state import Blocked, PlanState
 
 _TARGET_RELIEF: Final = 0.9
 _COST: Final = (

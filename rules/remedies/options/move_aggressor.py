@@ -7,9 +7,10 @@ from typing import Final
 from featurestore.records.finding_parts import ActionKind
 from featurestore.records.findings import NoisyNeighbour
 from featurestore.records.verdicts import Verdict
+from rules.remedies.drafts import Draft, Option
 from rules.remedies.edits import keep_apart
 from rules.remedies.options.move_victims import COST
-from rules.remedies.state import Blocked, Draft, Option, PlanState, join_names, list_victims, share_on_node
+from rules.remedies.state import Blocked, PlanState, join_names, list_victims, share_on_node
 
 #: If it cannot avoid all its victims, it tries to avoid up to this many.
 _MAX_WORST: Final = 3

@@ -6,9 +6,10 @@ from typing import Final
 from featurestore.records.finding_parts import ActionKind
 from featurestore.records.findings import NoisyNeighbour
 from featurestore.records.verdicts import Reason
+from rules.remedies.drafts import Draft, Option
 from rules.remedies.edits import keep_apart
 from rules.remedies.model.cluster import kind_of
-from rules.remedies.state import Blocked, Draft, Option, PlanState, join_names, list_victims, share_on_node
+from rules.remedies.state import Blocked, PlanState, join_names, list_victims, share_on_node
 
 COST: Final = "The scheduler has fewer nodes to choose from. Karpenter may add or keep nodes to honour the rule."
 

@@ -8,6 +8,7 @@ from featurestore.records.finding_parts import ActionKind
 from featurestore.records.findings import CpuLimit
 from pipeline.formats import format_change
 from pipeline.objects.cluster_state import Throttling
+from rules.remedies.drafts import Draft, Option
 from rules.remedies.edits import set_cpu
 from rules.remedies.model.pod_cpu import (
     ROUND_VALUES,
@@ -19,7 +20,7 @@ from rules.remedies.model.pod_cpu import (
     read_settings,
     round_up,
 )
-from rules.remedies.state import Blocked, Draft, Option, PlanState, describe_step, join_names
+from rules.remedies.state import Blocked, PlanState, describe_step, join_names
 
 #: A container counts as throttled from this part of the worst container's share of throttled periods.
 _MIN_RELATIVE_THROTTLING: Final = 0.25

@@ -9,9 +9,10 @@ from featurestore.records.finding_parts import ActionKind, WorstOccurrence
 from featurestore.records.findings import Finding, MemoryLimit, NoisyNeighbour, Subject
 from featurestore.records.incidents import SharedResource
 from rules.remedies import edits
+from rules.remedies.drafts import Draft, Option
 from rules.remedies.model.pod_cpu import Amounts, list_containers, read_amounts, read_running
 from rules.remedies.model.reservations import MEMORY, format_quantity, round_up_bytes
-from rules.remedies.state import Blocked, Draft, Option, PlanState, importance
+from rules.remedies.state import Blocked, PlanState, importance
 
 #: A killed container has not shown how much it needs, so its limit is multiplied by this.
 _FACTOR: Final = 1.5

@@ -13,20 +13,12 @@ from pipeline.objects.cluster_state import ScheduledPod
 from pipeline.objects.workloads import is_batch
 from rules.remedies.cpu_weights import WeightModel, build_model, predict_shares
 from rules.remedies.delivery.commands import patch_command
+from rules.remedies.drafts import Draft, Option
 from rules.remedies.edits import distribute_request, set_request
 from rules.remedies.model import autoscalers
 from rules.remedies.model.patches import invert_patch
 from rules.remedies.model.pod_cpu import ROUND_VALUES, list_containers, listens, read_settings
-from rules.remedies.state import (
-    MAX_CHANGED,
-    STALL_DISCOUNT,
-    Blocked,
-    Draft,
-    Option,
-    PlanState,
-    is_cpu_wait,
-    join_names,
-)
+from rules.remedies.state import MAX_CHANGED, STALL_DISCOUNT, Blocked, PlanState, is_cpu_wait, join_names
 from rules.remedies.transition import Transition
 
 #: Requests are raised to remove the first of these shares of the wait that the cluster has room for.

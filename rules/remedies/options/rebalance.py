@@ -26,6 +26,7 @@ from rules.affinity.node_terms import HOSTNAME
 from rules.affinity.recommendation_warnings import detect_autoscalers
 from rules.affinity.replica_spreading import ZONE
 from rules.remedies.comparison import DOING_NOTHING
+from rules.remedies.drafts import Draft, Option
 from rules.remedies.edits import require_order
 from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.model.forecast import Forecast, Layout, Outlook, runs_on_every_node
@@ -33,8 +34,6 @@ from rules.remedies.options import batch_pool, node_groups
 from rules.remedies.state import (
     MAX_CHANGED,
     Blocked,
-    Draft,
-    Option,
     PlanState,
     count_nodes,
     importance,

@@ -11,12 +11,13 @@ from typing import Final, NamedTuple
 from featurestore.records.finding_parts import ActionKind, WorstOccurrence
 from featurestore.records.findings import Finding, NoisyNeighbour, OvercommittedNode, OwnMemory, Subject
 from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentVictim, ResourceKind, SharedResource
+from rules.remedies.drafts import Draft, Option
 from rules.remedies.edits import require_order, reserve_bytes
 from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.model.pod_cpu import read_total
 from rules.remedies.model.reservations import MEMORY, STORAGE, format_quantity, list_overfull_nodes, round_up_bytes
 from rules.remedies.model.rollout import roll_out
-from rules.remedies.state import Blocked, Draft, Option, PlanState, join_names
+from rules.remedies.state import Blocked, PlanState, join_names
 
 #: The samples miss the peak, so a request is this multiple of the highest one.
 _MARGIN: Final = 1.1

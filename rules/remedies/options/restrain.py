@@ -22,6 +22,7 @@ from pipeline.workload_names import WorkloadName
 from rules.framework.advice import Json
 from rules.remedies import edits
 from rules.remedies.delivery.managers import find_manager
+from rules.remedies.drafts import Draft, Option, list_exposed
 from rules.remedies.model import autoscalers
 from rules.remedies.model.cluster import kind_of
 from rules.remedies.model.errors import ErrorBoundary
@@ -38,7 +39,7 @@ from rules.remedies.model.reservations import MEMORY, format_quantity, round_dow
 from rules.remedies.model.schedules import read_interval, read_job_spec
 from rules.remedies.options import raise_memory_limit
 from rules.remedies.options.reserve import is_leak
-from rules.remedies.state import MIN_SHARE, Blocked, Draft, Option, PlanState, is_cpu_wait, join_names, list_exposed
+from rules.remedies.state import MIN_SHARE, Blocked, PlanState, is_cpu_wait, join_names
 
 #: Even with spare CPUs, a task sometimes waits.
 _MAX_RELIEF: Final = 0.9

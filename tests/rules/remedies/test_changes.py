@@ -11,9 +11,9 @@ from featurestore.records.findings import CpuLimit, Findings
 from pipeline.objects.cluster_state import Throttling
 from pipeline.records import KubeContext
 from rules.remedies.delivery.commands import kubectl
+from rules.remedies.drafts import Draft
 from rules.remedies.edits import keep_apart, set_request
 from rules.remedies.plan import build_state
-from rules.remedies.state import Draft
 from tests.support.assessments import judge_and_plan
 from tests.support.plan_clusters import (
     HOG,

@@ -8,6 +8,7 @@ from featurestore.records.findings import CpuLimit, Findings, Neighbours, Overco
 from featurestore.records.verdicts import Reason, Verdict
 from pipeline.records import Taint
 from rules.remedies.cpu_weights import Demand, predict_wait
+from rules.remedies.drafts import Option
 from rules.remedies.model.pod_cpu import classify_qos, round_up
 from rules.remedies.options import (
     correct_requests,
@@ -21,7 +22,7 @@ from rules.remedies.options import (
     raise_request,
 )
 from rules.remedies.plan import add_plan, build_state
-from rules.remedies.state import Blocked, Option, join_names
+from rules.remedies.state import Blocked, join_names
 from tests.support.assessments import judge_and_plan
 from tests.support.plan_clusters import (
     HOG,

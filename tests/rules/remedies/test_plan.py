@@ -22,12 +22,13 @@ from featurestore.records.findings import (
 )
 from pipeline.objects.pods import EPOCH
 from rules.remedies.cpu_weights import Demand, predict_wait
+from rules.remedies.drafts import Draft
 from rules.remedies.edits import keep_apart, set_request
 from rules.remedies.model.cluster import Cluster
 from rules.remedies.model.rollout import roll_out
 from rules.remedies.model.scores import PREFERRED
 from rules.remedies.plan import add_plan, build_state
-from rules.remedies.state import Blocked, Draft
+from rules.remedies.state import Blocked
 from tests.support.assessments import judge_and_plan
 from tests.support.plan_clusters import (
     HOG,

@@ -3,9 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
+from rules.remedies.drafts import Draft
 from rules.remedies.edits import keep_apart, set_request
 from rules.remedies.plan import add_plan, build_state
-from rules.remedies.state import Blocked, Draft
+from rules.remedies.state import Blocked
 from tests.support.plan_clusters import (
     HOG,
     WEB,
