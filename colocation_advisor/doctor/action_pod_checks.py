@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
-from colocation_advisor.doctor.finding import Finding
+from colocation_advisor.doctor.check_result import CheckResult
 from colocation_advisor.doctor.usage_checks import Observations
 from pipeline.function_names import is_unidentified
 
@@ -22,13 +22,13 @@ _ADD_REQUEST: Final = (
 )
 
 
-def check_action_pods(cluster: str, seen: Observations, *, are_expected: bool) -> Iterator[Finding]:
+def check_action_pods(cluster: str, seen: Observations, *, are_expected: bool) -> Iterator[CheckResult]:
     """Count the action pods, and warn of those that any busy pod with a CPU request would starve."""
     pods = seen.rows("placements", "namespace", "function", "workload", "cpu_request_cores")
     actions = [pod for pod in pods if pod["function"] or is_unidentified(pod["workload"])]
     if not (actions or (pods and are_expected)):
         return
-    report = partial(Finding, cluster, "kubernetes")
+    report = partial(CheckResult, cluster, "kubernetes")
     message = f"{len(actions):,} of {len(pods):,} pods"
     if not actions:
         fix = "no action pod was found; check kubernetes.function_namespaces and kubernetes.function_labels"

@@ -9,7 +9,7 @@ from datetime import datetime
 from functools import partial
 from typing import Final
 
-from colocation_advisor.doctor.finding import Finding
+from colocation_advisor.doctor.check_result import CheckResult
 from jobs.config import PrometheusSettings
 from pipeline.clients.failures import redact
 from pipeline.clients.prometheus import PrometheusClient
@@ -31,7 +31,7 @@ _SELECT_RULES: Final = _SELECT.format("rule")
 
 def check_alerts(
     cluster: str, client: PrometheusClient, settings: PrometheusSettings, now: datetime
-) -> Iterator[Finding]:
+) -> Iterator[CheckResult]:
     """Check the scrape job and the rules that the settings expect."""
     if settings.advisor_job:
         yield _check_job(cluster, client, settings, now)
@@ -39,8 +39,8 @@ def check_alerts(
         yield _check_rules(cluster, client, settings, now)
 
 
-def _check_job(cluster: str, client: PrometheusClient, settings: PrometheusSettings, now: datetime) -> Finding:
-    report = partial(Finding, cluster, "prometheus", "advisor's metrics")
+def _check_job(cluster: str, client: PrometheusClient, settings: PrometheusSettings, now: datetime) -> CheckResult:
+    report = partial(CheckResult, cluster, "prometheus", "advisor's metrics")
     job = settings.advisor_job
     up = client.instant(build_selector("up", settings.match, f"job={quote_string(job)}"), now)
     if any(series.values[-1] == 1 for series in up):
@@ -58,8 +58,8 @@ def _check_job(cluster: str, client: PrometheusClient, settings: PrometheusSetti
     return report("failed", message, "check that Prometheus can reach the advisor, and is among any allowedClients")
 
 
-def _check_rules(cluster: str, client: PrometheusClient, settings: PrometheusSettings, now: datetime) -> Finding:
-    report = partial(Finding, cluster, "prometheus", "advisor's rules")
+def _check_rules(cluster: str, client: PrometheusClient, settings: PrometheusSettings, now: datetime) -> CheckResult:
+    report = partial(CheckResult, cluster, "prometheus", "advisor's rules")
     if client.instant(build_selector(RECORDED_SERIES, settings.match), now):
         return report("ok", "they are evaluated")
     try:

@@ -21,8 +21,8 @@ from colocation_advisor.doctor import (
     storage,
     usage_checks,
 )
+from colocation_advisor.doctor.check_result import CheckResult, Verdict, suggest_fix
 from colocation_advisor.doctor.endpoint_checks import T, call_with_timeout
-from colocation_advisor.doctor.finding import Finding, Verdict, suggest_fix
 from colocation_advisor.scanner.connection import Connection, connect_prometheus, read_cluster
 from colocation_advisor.scanner.options import ScanOptions, validate_options
 from featurestore.store import collected_windows, queries
@@ -51,7 +51,7 @@ def _utc_now() -> datetime:
     return datetime.now(UTC)
 
 
-def run_checks(settings: Settings, now: datetime, clock: endpoint_checks.Clock = _utc_now) -> Iterator[Finding]:
+def run_checks(settings: Settings, now: datetime, clock: endpoint_checks.Clock = _utc_now) -> Iterator[CheckResult]:
     """Check the files and all configured sources. An unreachable source does not affect other checks.
 
     The last findings are the verdicts on what can be learned in each cluster. `now` is the reference time for data
@@ -62,7 +62,7 @@ def run_checks(settings: Settings, now: datetime, clock: endpoint_checks.Clock =
     yield from learnability.give_verdicts(settings, findings)
 
 
-def run_checks_or_search(settings: Settings, now: datetime) -> list[Finding]:
+def run_checks_or_search(settings: Settings, now: datetime) -> list[CheckResult]:
     """Apply `run_checks`. Without a configured cluster or imported data, check what a scan would find."""
     findings = list(run_checks(settings, now))
     if not any(finding.check == "clusters" and finding.verdict == "failed" for finding in findings):
@@ -71,10 +71,10 @@ def run_checks_or_search(settings: Settings, now: datetime) -> list[Finding]:
         return check_scan(ScanOptions(), now)
     except BadInput as error:
         fix = "run colocate doctor with the options of your scan, such as --prometheus URL"
-        return [Finding("", "prometheus", "search", "warning", str(error), fix), *findings]
+        return [CheckResult("", "prometheus", "search", "warning", str(error), fix), *findings]
 
 
-def check_scan(options: ScanOptions, now: datetime) -> list[Finding]:
+def check_scan(options: ScanOptions, now: datetime) -> list[CheckResult]:
     """Check the server that a scan with the same options would read.
 
     Raises:
@@ -89,7 +89,7 @@ def check_scan(options: ScanOptions, now: datetime) -> list[Finding]:
         findings = list(_run_guarded("", "prometheus", partial(_check_connection, connection, now, seen)))
     if view.problem:
         fix = "optional: pass --kubeconfig, because the API fills in what Prometheus lacks"
-        findings.append(Finding("", "kubernetes", "reach", "warning", view.problem, fix))
+        findings.append(CheckResult("", "kubernetes", "reach", "warning", view.problem, fix))
     cluster = ClusterSettings(name=connection.source, prometheus=PrometheusSettings(url=connection.client.url))
     verdict = replace(learnability.judge_cluster(cluster, findings, []), cluster="")
     if verdict.verdict == "ok":
@@ -97,15 +97,17 @@ def check_scan(options: ScanOptions, now: datetime) -> list[Finding]:
     return [*findings, verdict]
 
 
-def _check_connection(connection: Connection, now: datetime, seen: usage_checks.Observations) -> Iterator[Finding]:
+def _check_connection(
+    connection: Connection, now: datetime, seen: usage_checks.Observations
+) -> Iterator[CheckResult]:
     connection.client.instant("vector(1)", now)
-    yield Finding("", "prometheus", "reach", "ok", connection.source)
+    yield CheckResult("", "prometheus", "reach", "ok", connection.source)
     for note in connection.notes:
-        yield Finding("", "prometheus", "search", "warning", note, "see the message")
+        yield CheckResult("", "prometheus", "search", "warning", note, "see the message")
     yield from learnability.check_signals("", connection.client, connection.queries, now, seen)
 
 
-def _check_everything(settings: Settings, now: datetime, clock: endpoint_checks.Clock) -> Iterator[Finding]:
+def _check_everything(settings: Settings, now: datetime, clock: endpoint_checks.Clock) -> Iterator[CheckResult]:
     file_findings = list(storage.check_files(settings, now))
     yield from file_findings
     for cluster in settings.clusters:
@@ -119,17 +121,17 @@ def _check_everything(settings: Settings, now: datetime, clock: endpoint_checks.
         yield from (finding for finding in cluster_findings if (finding.source, finding.check) not in failed)
 
 
-def _run_guarded(cluster: str, source: str, check: Callable[[], Iterator[Finding]]) -> Iterator[Finding]:
+def _run_guarded(cluster: str, source: str, check: Callable[[], Iterator[CheckResult]]) -> Iterator[CheckResult]:
     try:
         yield from check()
     except SourceError as error:
         fix = suggest_fix(error.reason, source)
-        yield Finding(cluster, source, "reach", "failed", str(error), fix, reason=error.reason)
+        yield CheckResult(cluster, source, "reach", "failed", str(error), fix, reason=error.reason)
     except ColocationError as error:
-        yield Finding(cluster, source, "settings", "failed", str(error), "correct the setting")
+        yield CheckResult(cluster, source, "settings", "failed", str(error), "correct the setting")
     except Exception as error:  # a bug in one check must not prevent the others
         _log.exception("check failed", cluster=cluster, source=source)
-        yield Finding(
+        yield CheckResult(
             cluster, source, "check", "failed", f"{type(error).__name__} in the check itself", "report this bug"
         )
 
@@ -140,10 +142,10 @@ def _check_kubernetes(
     now: datetime,
     clock: endpoint_checks.Clock,
     seen: usage_checks.Observations,
-) -> Iterator[Finding]:
+) -> Iterator[CheckResult]:
     source_settings = cluster.kubernetes
     if source_settings is None:
-        yield Finding(
+        yield CheckResult(
             cluster.name, "kubernetes", "settings", "warning", "not configured", "add [clusters.kubernetes]"
         )
         return
@@ -195,10 +197,10 @@ def _check_kubernetes(
             if settings.advice.mode == "observe"
             else "start with advice.mode set to observe"
         )
-        yield Finding(cluster.name, "kubernetes", "node autoscaler", "warning", message, fix)
+        yield CheckResult(cluster.name, "kubernetes", "node autoscaler", "warning", message, fix)
 
 
-def _check_owners(cluster: str, collect: Callable[[], Batch]) -> Finding:
+def _check_owners(cluster: str, collect: Callable[[], Batch]) -> CheckResult:
     """Check that the owners of pods can be listed. Without their selectors, no pod can be kept away from them."""
     try:
         batch = collect()
@@ -206,11 +208,11 @@ def _check_owners(cluster: str, collect: Callable[[], Batch]) -> Finding:
         batch = Batch("workloads", failures=(error,))
     if not batch.failures:
         message = f"{batch.rows.num_rows if batch.rows is not None else 0} found{_describe_unreadable(batch)}"
-        return Finding(cluster, "kubernetes", "list workloads", "ok", message)
+        return CheckResult(cluster, "kubernetes", "list workloads", "ok", message)
     failure = batch.failures[0]
     kinds = ", ".join(f"{kind}s" for kind in workloads.OWNER_PATHS)
     fix = f"allow this account to list {kinds}" if failure.reason == "status_403" else suggest_fix(failure.reason)
-    return Finding(cluster, "kubernetes", "list workloads", "failed", str(failure), fix)
+    return CheckResult(cluster, "kubernetes", "list workloads", "failed", str(failure), fix)
 
 
 @dataclass(slots=True)
@@ -228,7 +230,9 @@ class _AutoscalerSigns:
         return keys, taints, [json.loads(text) for text in self.pods]
 
 
-def _check_listing(cluster: str, name: str, check: Callable[[], Batch], signs: _AutoscalerSigns) -> Iterator[Finding]:
+def _check_listing(
+    cluster: str, name: str, check: Callable[[], Batch], signs: _AutoscalerSigns
+) -> Iterator[CheckResult]:
     try:
         batch = check()
     except SourceError as error:
@@ -237,7 +241,7 @@ def _check_listing(cluster: str, name: str, check: Callable[[], Batch], signs: _
         fix = suggest_fix(error.reason, "kubernetes")
         if error.reason == "status_403":
             fix = f"allow this account to list {name} (deploy/ has the roles)"
-        yield Finding(cluster, "kubernetes", f"list {name}", "failed", str(error), fix)
+        yield CheckResult(cluster, "kubernetes", f"list {name}", "failed", str(error), fix)
         return
     count = batch.rows.num_rows if batch.rows is not None else 0
     message = f"{count} found{_describe_unreadable(batch)}"
@@ -250,7 +254,7 @@ def _check_listing(cluster: str, name: str, check: Callable[[], Batch], signs: _
     else:
         verdict = "ok"
     fix = "check that the kubeconfig points to the right cluster" if no_nodes else ""
-    yield Finding(
+    yield CheckResult(
         cluster,
         "kubernetes",
         f"list {name}",
@@ -269,7 +273,7 @@ def _check_listing(cluster: str, name: str, check: Callable[[], Batch], signs: _
                 pc.sum(pc.fill_null(pc.not_equal(batch.rows[column].cast("string"), ""), False)).as_py() or 0
             )
             hint = "" if labelled_nodes else f"label the nodes, or set kubernetes.{setting} to an existing label"
-            yield Finding(
+            yield CheckResult(
                 cluster,
                 "kubernetes",
                 column,
@@ -300,17 +304,17 @@ def _check_prometheus(
     now: datetime,
     clock: endpoint_checks.Clock,
     seen: usage_checks.Observations,
-) -> Iterator[Finding]:
+) -> Iterator[CheckResult]:
     source_settings = cluster.prometheus
     if source_settings is None:
-        yield Finding(
+        yield CheckResult(
             cluster.name, "prometheus", "settings", "warning", "not configured", "add [clusters.prometheus]"
         )
         return
     client = client_factories.connect_prometheus(source_settings)
     try:
         _probe("prometheus", source_settings.timeout, client.url, lambda: client.instant("vector(1)", now))
-        yield Finding(cluster.name, "prometheus", "reach", "ok", client.url)
+        yield CheckResult(cluster.name, "prometheus", "reach", "ok", client.url)
         reading = endpoint_checks.read_server_clock(client.server_time, clock)
         yield from endpoint_checks.check_clock(cluster.name, "prometheus", reading, settings.learn.skew)
         yield from alert_checks.check_alerts(cluster.name, client, source_settings, now)
@@ -360,10 +364,10 @@ def _check_openwhisk(
     now: datetime,
     clock: endpoint_checks.Clock,
     seen: usage_checks.Observations,
-) -> Iterator[Finding]:
+) -> Iterator[CheckResult]:
     source_settings = cluster.openwhisk
     if source_settings is None:
-        yield Finding(cluster.name, "openwhisk", "settings", "ok", "not configured; it is optional")
+        yield CheckResult(cluster.name, "openwhisk", "settings", "ok", "not configured; it is optional")
         return
     for namespace in source_settings.namespaces:
         check = f"namespace {namespace.name}"
@@ -381,7 +385,7 @@ def _check_openwhisk(
             reason = error.reason if isinstance(error, SourceError) else ""
             if isinstance(error, SourceError) and not reason.startswith("status_4"):
                 raise  # a host-level error affects all namespaces
-            yield Finding(cluster.name, "openwhisk", check, "failed", str(error), suggest_fix(reason))
+            yield CheckResult(cluster.name, "openwhisk", check, "failed", str(error), suggest_fix(reason))
             continue
         yield usage_checks.check_activations(cluster.name, namespace.name, count, seen)
         if namespace is source_settings.namespaces[0] and date is not None:
@@ -390,7 +394,7 @@ def _check_openwhisk(
 
 
 _Check = Callable[
-    [Settings, ClusterSettings, datetime, endpoint_checks.Clock, usage_checks.Observations], Iterator[Finding]
+    [Settings, ClusterSettings, datetime, endpoint_checks.Clock, usage_checks.Observations], Iterator[CheckResult]
 ]
 
 _SOURCE_CHECKS: dict[str, _Check] = {

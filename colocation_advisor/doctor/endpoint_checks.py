@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, TypeVar
 import httpx
 import pyarrow.compute as pc
 
-from colocation_advisor.doctor.finding import PRESSURE_FIX, Finding, Verdict, suggest_fix
+from colocation_advisor.doctor.check_result import PRESSURE_FIX, CheckResult, Verdict, suggest_fix
 from jobs.config import ReplicaSettings
 from jobs.replica_sync import REQUEST_TIMEOUT, connect_to_writer
 from jobs.runtime.digest_headers import REPLICATION_PREFIX
@@ -27,7 +27,7 @@ _OPTIONAL_METRIC_FIX: Final = "optional: scrape it, or replace the query under p
 
 def check_scrape_interval(
     cluster: str, client: PrometheusClient, step: timedelta, now: datetime
-) -> Iterator[Finding]:
+) -> Iterator[CheckResult]:
     """Check that Prometheus scrapes often enough to compute a rate within each sampling interval (`step`)."""
     query = f"quantile(0.5, count_over_time(up[{int(step.total_seconds())}s]))"
     for series in client.instant(query, now):
@@ -35,16 +35,16 @@ def check_scrape_interval(
         too_few = scrapes < _MIN_SCRAPES_PER_STEP
         fix = f"make schedule.step at least {_MIN_SCRAPES_PER_STEP} scrape intervals" if too_few else ""
         message = f"the median target is scraped {scrapes:.0f} times per step of {step.total_seconds():.0f} s"
-        yield Finding(cluster, "prometheus", "scrapes", "warning" if too_few else "ok", message, fix)
+        yield CheckResult(cluster, "prometheus", "scrapes", "warning" if too_few else "ok", message, fix)
 
 
-def check_node_metrics(cluster: str, collect: Callable[[], Batch], *, was_seen: bool) -> Iterator[Finding]:
+def check_node_metrics(cluster: str, collect: Callable[[], Batch], *, was_seen: bool) -> Iterator[CheckResult]:
     """Check that Prometheus has each node usage metric. node-exporter is optional unless it `was_seen` before."""
     try:
         batch = collect()
     except SourceError as error:
         fix = suggest_fix(error.reason)
-        yield Finding(cluster, "prometheus", "node usage", "failed", str(error), fix)
+        yield CheckResult(cluster, "prometheus", "node usage", "failed", str(error), fix)
         return
     counts = {}
     has_pressure = False
@@ -57,30 +57,32 @@ def check_node_metrics(cluster: str, collect: Callable[[], Batch], *, was_seen: 
         counts = dict(zip(grouped["metric"].to_pylist(), grouped["name_count_distinct"].to_pylist(), strict=True))
     for failure in batch.failures:
         if failure.reason != "empty":  # empty results are reported per metric below
-            yield Finding(cluster, "prometheus", "node usage", "failed", str(failure), suggest_fix(failure.reason))
+            yield CheckResult(
+                cluster, "prometheus", "node usage", "failed", str(failure), suggest_fix(failure.reason)
+            )
     if not counts:
         yield _describe_absent_exporter(cluster, was_seen=was_seen)
     for metric, query in node_usage.NODE_QUERIES.items() if counts else ():
         finding = describe_metric(cluster, "node", metric, counts.get(metric, 0), required=query.required)
         if finding.verdict == "ok" and metric.endswith("_pressure") and not has_pressure:
             message = f"{finding.said}, but always zero"
-            finding = Finding(cluster, "prometheus", finding.check, "warning", message, PRESSURE_FIX)
+            finding = CheckResult(cluster, "prometheus", finding.check, "warning", message, PRESSURE_FIX)
         yield finding
     if batch.rejected:
         first = batch.rejected[0]
         fix = "set prometheus.node_label to the label with the node name"
-        yield Finding(cluster, "prometheus", "node labels", "warning", f"{first.what}: {first.why}", fix)
+        yield CheckResult(cluster, "prometheus", "node labels", "warning", f"{first.what}: {first.why}", fix)
 
 
-def _describe_absent_exporter(cluster: str, *, was_seen: bool) -> Finding:
+def _describe_absent_exporter(cluster: str, *, was_seen: bool) -> CheckResult:
     if was_seen:
         message = "no usable samples, although earlier collections had some"
-        return Finding(cluster, "prometheus", "node-exporter", "failed", message, suggest_fix("empty"))
+        return CheckResult(cluster, "prometheus", "node-exporter", "failed", message, suggest_fix("empty"))
     fix = "optional: scrape it, so that recommendations know the load of each node"
-    return Finding(cluster, "prometheus", "node-exporter", "warning", "no usable samples", fix)
+    return CheckResult(cluster, "prometheus", "node-exporter", "warning", "no usable samples", fix)
 
 
-def describe_metric(cluster: str, scope: str, metric: str, count: int, *, required: bool) -> Finding:
+def describe_metric(cluster: str, scope: str, metric: str, count: int, *, required: bool) -> CheckResult:
     """Report how many nodes or pods have a metric. A missing one fails if it is required, or else warns."""
     verdict: Verdict
     if count:
@@ -92,7 +94,7 @@ def describe_metric(cluster: str, scope: str, metric: str, count: int, *, requir
     else:
         verdict = "warning"
         fix = _OPTIONAL_METRIC_FIX
-    return Finding(cluster, "prometheus", f"{scope}.{metric}", verdict, f"found for {count} {scope}s", fix)
+    return CheckResult(cluster, "prometheus", f"{scope}.{metric}", verdict, f"found for {count} {scope}s", fix)
 
 
 T = TypeVar("T")
@@ -161,13 +163,13 @@ def clock_offset(reading: ClockReading) -> timedelta:
     return timedelta(0)
 
 
-def check_clock(cluster: str, source: str, reading: ClockReading | None, limit: timedelta) -> Iterator[Finding]:
+def check_clock(cluster: str, source: str, reading: ClockReading | None, limit: timedelta) -> Iterator[CheckResult]:
     """Warn if a source's clock differs from the local clock by more than `limit`."""
     if reading is None:
         return
     offset = clock_offset(reading)
     if abs(offset) <= limit:
-        yield Finding(
+        yield CheckResult(
             cluster,
             source,
             "clock",
@@ -178,20 +180,20 @@ def check_clock(cluster: str, source: str, reading: ClockReading | None, limit: 
     direction = "ahead of" if offset > timedelta(0) else "behind"
     message = f"at least {format_duration(abs(offset).total_seconds())} {direction} this machine's"
     fix = "synchronise both clocks (NTP)"
-    yield Finding(cluster, source, "clock", "warning", message, fix)
+    yield CheckResult(cluster, source, "clock", "warning", message, fix)
 
 
 #: This endpoint has a small response and requires the replica token.
 _WRITER_PROBE_PATH: Final = f"{REPLICATION_PREFIX}control"
 
 
-def check_writer(replica: ReplicaSettings) -> Iterator[Finding]:
+def check_writer(replica: ReplicaSettings) -> Iterator[CheckResult]:
     """Check that a replica's writer responds, if one is configured."""
     if replica.writer is not None:
         yield _probe_writer(replica, replica.writer.rstrip("/") + _WRITER_PROBE_PATH)
 
 
-def _probe_writer(replica: ReplicaSettings, url: str) -> Finding:
+def _probe_writer(replica: ReplicaSettings, url: str) -> CheckResult:
     """Send one request and check only its status and the ``Repr-Digest`` header, which identifies a writer."""
 
     def probe() -> tuple[int, bool]:
@@ -201,17 +203,19 @@ def _probe_writer(replica: ReplicaSettings, url: str) -> Finding:
     try:
         status, is_writer = call_with_timeout(REQUEST_TIMEOUT, probe)
     except BadInput as error:
-        return Finding("", "writer", "settings", "failed", str(error), "correct the setting")
+        return CheckResult("", "writer", "settings", "failed", str(error), "correct the setting")
     except (httpx.HTTPError, httpx.InvalidURL, ssl.SSLError, TimeoutError) as error:
         failure = _classify_error(error)
         fix = "check that the writer is running" if failure.reason == "timeout" else suggest_fix(failure.reason)
-        return Finding("", "writer", "reach", "failed", f"{url}: {failure.message}", fix)
+        return CheckResult("", "writer", "reach", "failed", f"{url}: {failure.message}", fix)
     if not 200 <= status < 300:
-        return Finding("", "writer", "reach", "failed", f"{url}: status {status}", suggest_fix(f"status_{status}"))
+        return CheckResult(
+            "", "writer", "reach", "failed", f"{url}: status {status}", suggest_fix(f"status_{status}")
+        )
     if not is_writer:
         message = f"{url}: unexpected response from a different kind of server"
-        return Finding("", "writer", "reach", "failed", message, suggest_fix("not_json"))
-    return Finding("", "writer", "reach", "ok", url)
+        return CheckResult("", "writer", "reach", "failed", message, suggest_fix("not_json"))
+    return CheckResult("", "writer", "reach", "ok", url)
 
 
 def _classify_error(error: Exception) -> CertificateProblem:

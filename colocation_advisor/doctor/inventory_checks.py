@@ -3,29 +3,29 @@
 import re
 from collections.abc import Iterator
 
-from colocation_advisor.doctor.finding import Finding
+from colocation_advisor.doctor.check_result import CheckResult
 from pipeline.inventory import EXPORTERS, PRESSURE_ADVICE, Inventory
 
 
-def check_inventory(cluster: str, inventory: Inventory) -> Iterator[Finding]:
+def check_inventory(cluster: str, inventory: Inventory) -> Iterator[CheckResult]:
     """Report the blind spots with their remedies, the exporters that were ignored, and what was read."""
     for exporter, namespace in inventory.ignored.items():
         message = f"{exporter} runs in the namespace {namespace}, which is not trusted, and was ignored"
         fix = (
             f"if it is yours, add --monitoring-namespace {namespace}, or list it in prometheus.monitoring_namespaces"
         )
-        yield Finding(cluster, "prometheus", f"trust: {exporter}", "warning", message, fix)
+        yield CheckResult(cluster, "prometheus", f"trust: {exporter}", "warning", message, fix)
     if inventory.remarks:
-        yield Finding(cluster, "prometheus", "sources", "ok", " ".join(inventory.remarks))
+        yield CheckResult(cluster, "prometheus", "sources", "ok", " ".join(inventory.remarks))
     setup = f"Set-up: {inventory.setup or 'unknown'}"
     if not inventory.blind_spots:
-        yield Finding(cluster, "prometheus", "inventory", "ok", f"no important metric is missing. {setup}")
+        yield CheckResult(cluster, "prometheus", "inventory", "ok", f"no important metric is missing. {setup}")
         return
     spots = (f"{subject} (no {', '.join(metrics)})" for subject, metrics in inventory.blind_spots.items())
     message = f"cannot see {', '.join(spots)}. {setup}"
     snippet = "---\n".join(remedy.snippet for remedy in inventory.remedies if remedy.snippet)
     fix = ". ".join(_list_advice(inventory)) or "trust the ignored exporters"
-    yield Finding(cluster, "prometheus", "inventory", "warning", message, fix, snippet)
+    yield CheckResult(cluster, "prometheus", "inventory", "warning", message, fix, snippet)
 
 
 def _list_advice(inventory: Inventory) -> Iterator[str]:

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from colocation_advisor.doctor.finding import Finding
+from colocation_advisor.doctor.check_result import CheckResult
 from featurestore.store.control_store import ControlStore
 from jobs.config import Settings
 from jobs.trial.trial_store import list_trials
@@ -180,7 +180,7 @@ class _Review(msgspec.Struct):
 _REVIEW_DECODER = msgspec.json.Decoder(_Review)
 
 
-def check_permissions(client: KubernetesClient, cluster: str, settings: Settings) -> Iterator[Finding]:
+def check_permissions(client: KubernetesClient, cluster: str, settings: Settings) -> Iterator[CheckResult]:
     """Check each required permission with a SelfSubjectAccessReview. Yield a finding per feature and namespace."""
     # Features that are configured per cluster must see only this one.
     settings = settings.model_copy(
@@ -202,17 +202,19 @@ def check_permissions(client: KubernetesClient, cluster: str, settings: Settings
             ]
         except SourceError as error:
             message = f"access review failed: {error}"
-            yield Finding(cluster, "kubernetes", "permissions", "warning", message, "see the message")
+            yield CheckResult(cluster, "kubernetes", "permissions", "warning", message, "see the message")
             return
         where = f" in namespace {namespace}" if namespace else ""
         check = f"permissions: {feature}"
         if missing:
             fix = "bind the role of this feature to this account (deploy/README.md)"
             fix += f", or {requirement.disable_hint}" if requirement.disable_hint else ""
-            yield Finding(cluster, "kubernetes", check, "failed", f"not allowed to {', '.join(missing)}{where}", fix)
+            yield CheckResult(
+                cluster, "kubernetes", check, "failed", f"not allowed to {', '.join(missing)}{where}", fix
+            )
         else:
             count = sum(len(permission.verbs) for permission in requirement.permissions)
-            yield Finding(cluster, "kubernetes", check, "ok", f"{count} of {count} granted{where}")
+            yield CheckResult(cluster, "kubernetes", check, "ok", f"{count} of {count} granted{where}")
 
 
 def _is_allowed(client: KubernetesClient, permission: Permission, verb: str, namespace: str) -> bool:
@@ -248,7 +250,7 @@ _NAMESPACE_DECODER = msgspec.json.Decoder(_Namespace)
 
 def check_namespace_modes(
     list_objects: ListObjects, cluster: str, label_prefix: str, configured: Iterable[str]
-) -> Iterator[Finding]:
+) -> Iterator[CheckResult]:
     """Warn about namespaces that have the advisor's ``mode`` label or annotation, which works only on pods.
 
     Also warn if a mode is `configured` for no namespace. Yields nothing if namespaces cannot be listed, because
@@ -272,9 +274,9 @@ def check_namespace_modes(
     if unknown:
         message = f"advice.namespaces has keys that are no Kubernetes namespace: {', '.join(sorted(unknown))}"
         fix = "for functions, name the Kubernetes namespace of the action pods, and not an OpenWhisk namespace"
-        yield Finding(cluster, "kubernetes", "advice.namespaces", "warning", message, fix)
+        yield CheckResult(cluster, "kubernetes", "advice.namespaces", "warning", message, fix)
     if names:
         more = f" and {len(names) - 3} more" if len(names) > 3 else ""
         message = f"{key} only affects pods, but is set on {', '.join(sorted(names)[:3])}{more}"
         fix = "set the namespace's mode in advice.namespaces"
-        yield Finding(cluster, "kubernetes", "modes of namespaces", "warning", message, fix)
+        yield CheckResult(cluster, "kubernetes", "modes of namespaces", "warning", message, fix)

@@ -10,8 +10,8 @@ import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from colocation_advisor.doctor import usage_checks
+from colocation_advisor.doctor.check_result import CheckResult, Verdict
 from colocation_advisor.doctor.endpoint_checks import describe_metric
-from colocation_advisor.doctor.finding import Finding, Verdict
 from colocation_advisor.doctor.inventory_checks import check_inventory
 from featurestore.store.database import Store
 from jobs.config import ClusterSettings, Settings
@@ -33,7 +33,7 @@ from pipeline.records import Period
 from pipeline.schemas import WINDOWS
 from pipeline.source_interfaces import MetricsSource
 
-#: `Finding.check` of the verdicts, which come after all other findings.
+#: `CheckResult.check` of the verdicts, which come after all other findings.
 VERDICT_CHECK: Final = "verdict"
 
 _LATENCY_CHECK: Final = "latency"
@@ -50,7 +50,7 @@ _ADD_LATENCY: Final = (
 
 def check_signals(
     cluster: str, source: MetricsSource, options: QueryOptions, now: datetime, seen: usage_checks.Observations
-) -> Iterator[Finding]:
+) -> Iterator[CheckResult]:
     """Read the last few windows as a collection would, and report which usage and signals they contain.
 
     Raises:
@@ -84,42 +84,46 @@ def check_signals(
     if sources:
         families = ", ".join(f"{name}: {count:,}" for name, count in sorted(Counter(sources.values()).items()))
         message = f"found for {_count_workloads(len(sources))} ({families})"
-        yield Finding(cluster, "prometheus", _LATENCY_CHECK, "ok", message)
+        yield CheckResult(cluster, "prometheus", _LATENCY_CHECK, "ok", message)
     else:
-        yield Finding(cluster, "prometheus", _LATENCY_CHECK, "warning", "no latency metric of any pod", _ADD_LATENCY)
+        yield CheckResult(
+            cluster, "prometheus", _LATENCY_CHECK, "warning", "no latency metric of any pod", _ADD_LATENCY
+        )
     for name in sorted(unmatched):
         message = "its series name no running pod"
         fix = "add the labels namespace and pod in the scrape configuration"
-        yield Finding(cluster, "prometheus", f"latency: {name}", "warning", message, fix)
+        yield CheckResult(cluster, "prometheus", f"latency: {name}", "warning", message, fix)
     for note in sorted(notes):
-        yield Finding(cluster, "prometheus", "series", "warning", note, "see docs/how-to/latency-metrics.md")
+        yield CheckResult(cluster, "prometheus", "series", "warning", note, "see docs/how-to/latency-metrics.md")
     found = {signal.family.name for signal in survey.latency}
     for family in options.families:
         if family.name not in found:
             fix = "check its name and matchers in prometheus.latency"
-            yield Finding(cluster, "prometheus", f"latency: {family.name}", "warning", "no series", fix)
+            yield CheckResult(cluster, "prometheus", f"latency: {family.name}", "warning", "no series", fix)
 
     if with_pressure:
         message = f"above zero for {_count_workloads(len(with_pressure))}"
-        yield Finding(cluster, "prometheus", _PRESSURE_CHECK, "ok", message)
+        yield CheckResult(cluster, "prometheus", _PRESSURE_CHECK, "ok", message)
     else:
         message = "the series exist, but are always zero" if PRESSURE in survey.series else "no series"
-        yield Finding(cluster, "prometheus", _PRESSURE_CHECK, "warning", message, "see the check inventory")
+        yield CheckResult(cluster, "prometheus", _PRESSURE_CHECK, "warning", message, "see the check inventory")
 
     metrics = list_seen_metrics(survey, options)
     if inventory := take_inventory(metrics, since, now.timestamp(), has_api="nodes" in seen.tables):
         yield from check_inventory(cluster, inventory)
         if problem := seen.metrics.merge(metrics).describe_disappearance(since):
-            yield Finding(cluster, "prometheus", "kube-state-metrics", "failed", problem, "check that it is scraped")
+            yield CheckResult(
+                cluster, "prometheus", "kube-state-metrics", "failed", problem, "check that it is scraped"
+            )
 
 
-def give_verdicts(settings: Settings, findings: Sequence[Finding]) -> Iterator[Finding]:
+def give_verdicts(settings: Settings, findings: Sequence[CheckResult]) -> Iterator[CheckResult]:
     """Say for each cluster what can be learned, what cannot, and what to do next.
 
     A verdict has failed if nothing can be learned. It does not depend on whether a model exists yet.
     """
     if settings.replica.writer is not None:
-        yield Finding("", "learning", VERDICT_CHECK, "ok", "This replica serves what its writer learns.")
+        yield CheckResult("", "learning", VERDICT_CHECK, "ok", "This replica serves what its writer learns.")
         return
     try:
         store = Store(settings.store.path, settings.store.deadline)
@@ -135,10 +139,10 @@ def give_verdicts(settings: Settings, findings: Sequence[Finding]) -> Iterator[F
         serves = any(item.check == "snapshot" and item.verdict == "ok" for item in findings)
         message = "Nothing can be learned: no cluster is configured, and no activations or latencies were imported."
         fix = "add a [[clusters]] section, run colocate import, or try colocate scan, which needs no settings"
-        yield Finding("", "learning", VERDICT_CHECK, "warning" if serves else "failed", message, fix)
+        yield CheckResult("", "learning", VERDICT_CHECK, "warning" if serves else "failed", message, fix)
 
 
-def judge_cluster(cluster: ClusterSettings, findings: Sequence[Finding], stored: list[str]) -> Finding:
+def judge_cluster(cluster: ClusterSettings, findings: Sequence[CheckResult], stored: list[str]) -> CheckResult:
     """Return the verdict on one cluster, given its findings and the kinds of evidence that were imported for it."""
     passed = {(item.source, item.check): item.said for item in findings if item.verdict == "ok"}
     latency, pressure = (passed.get(("prometheus", check)) for check in (_LATENCY_CHECK, _PRESSURE_CHECK))
@@ -192,7 +196,7 @@ def judge_cluster(cluster: ClusterSettings, findings: Sequence[Finding], stored:
         verdict = "warning"
     else:
         verdict = "ok"
-    return Finding(cluster.name, "learning", VERDICT_CHECK, verdict, message, step)
+    return CheckResult(cluster.name, "learning", VERDICT_CHECK, verdict, message, step)
 
 
 def _read_stored_evidence(con: DuckDBPyConnection) -> dict[str, list[str]]:

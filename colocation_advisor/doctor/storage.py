@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from duckdb import DuckDBPyConnection
 
-from colocation_advisor.doctor.finding import Finding, Verdict, suggest_fix
+from colocation_advisor.doctor.check_result import CheckResult, Verdict, suggest_fix
 from colocation_advisor.doctor.webhook_checks import check_findings
 from featurestore.registry import slices, snapshot_file
 from featurestore.registry.snapshot_builder import load_or_upgrade_snapshot
@@ -32,7 +32,7 @@ _LOW_DISK_BYTES = 256 * 1024**2
 _CRITICAL_DISK_BYTES = 16 * 1024**2
 
 
-def check_files(settings: Settings, now: datetime) -> Iterator[Finding]:
+def check_files(settings: Settings, now: datetime) -> Iterator[CheckResult]:
     """Check the database, the disk space and the snapshot. A replica has only a snapshot."""
     replica = settings.replica.writer is not None
     if not replica:
@@ -46,28 +46,28 @@ def check_files(settings: Settings, now: datetime) -> Iterator[Finding]:
     try:
         yield from _check_snapshot(settings, now, snapshot_fix)
     except ColocationError as error:
-        yield Finding("", "store", "snapshot", "failed", str(error), snapshot_fix)
+        yield CheckResult("", "store", "snapshot", "failed", str(error), snapshot_fix)
     yield from _list_kept_files(settings.store)
 
 
-def _check_trials(settings: Settings, now: datetime) -> Iterator[Finding]:
+def _check_trials(settings: Settings, now: datetime) -> Iterator[CheckResult]:
     """Check that the control store is readable, and warn about trials that are halted or can enrol no pod."""
     try:
         control = ControlStore(settings.store.control, settings.store.deadline)
         trials = [stored.trial for stored in list_trials(control)]
     except ColocationError as error:
-        yield Finding("", "store", "control store", "failed", str(error), "see the message")
+        yield CheckResult("", "store", "control store", "failed", str(error), "see the message")
         return
     for trial in trials:
         if trial.state == "halted":
             fix = "run colocate trial status to see the evidence"
-            yield Finding(trial.cluster, "trial", "guardrail", "warning", describe_halt(trial), fix)
+            yield CheckResult(trial.cluster, "trial", "guardrail", "warning", describe_halt(trial), fix)
         elif trial.state == "running" and not (eligibility := check_eligibility(settings, trial, now)).workloads:
             message = f"no workload is known whose pods take part in {describe_scope(trial.cluster, trial.namespace)}"
-            yield Finding(trial.cluster, "trial", "enrolment", "warning", message, eligibility.problems[0])
+            yield CheckResult(trial.cluster, "trial", "enrolment", "warning", message, eligibility.problems[0])
 
 
-def _list_kept_files(settings: StoreSettings) -> Iterator[Finding]:
+def _list_kept_files(settings: StoreSettings) -> Iterator[CheckResult]:
     try:
         kept = find_kept_files(settings)
     except (OSError, RuntimeError):  # the other checks report inaccessible paths and symlink loops
@@ -77,10 +77,10 @@ def _list_kept_files(settings: StoreSettings) -> Iterator[Finding]:
             more = f" (and {len(files) - 1:,} more)" if len(files) > 1 else ""
             fix = "check the disk, then delete the kept files (*.damaged-*) to clear this warning"
             message = f"{files[-1].path}{more}: kept from a recovery, which reported: {files[-1].report}"
-            yield Finding("", "store", f"damaged {kind}", "warning", message, fix)
+            yield CheckResult("", "store", f"damaged {kind}", "warning", message, fix)
 
 
-def _check_disk_space(path: Path) -> Iterator[Finding]:
+def _check_disk_space(path: Path) -> Iterator[CheckResult]:
     """Warn if the database's disk is almost full. Inaccessible paths are reported by the database check."""
     try:
         directory = path.resolve().parent
@@ -90,11 +90,11 @@ def _check_disk_space(path: Path) -> Iterator[Finding]:
     if free < _LOW_DISK_BYTES:
         message = f"{directory}: {free // 1024**2:,} MiB are free"
         fix = "free some disk space, or shorten store.retention"
-        yield Finding("", "store", "disk", "failed" if free < _CRITICAL_DISK_BYTES else "warning", message, fix)
+        yield CheckResult("", "store", "disk", "failed" if free < _CRITICAL_DISK_BYTES else "warning", message, fix)
 
 
-def _unreadable_store(error: ColocationError) -> Finding:
-    return Finding("", "store", "file", "failed", str(error), _store_fix(error))
+def _unreadable_store(error: ColocationError) -> CheckResult:
+    return CheckResult("", "store", "file", "failed", str(error), _store_fix(error))
 
 
 def _store_fix(error: ColocationError) -> str:
@@ -109,19 +109,19 @@ def _store_fix(error: ColocationError) -> str:
     return "correct store.path, or see the message"
 
 
-def _check_history(settings: Settings, now: datetime) -> Iterator[Finding]:
+def _check_history(settings: Settings, now: datetime) -> Iterator[CheckResult]:
     store = Store(settings.store.path, settings.store.deadline)
     empty_fix = "run colocate collect" if settings.clusters else "run colocate import, or configure a cluster"
     if not store.path.exists():
-        yield Finding("", "store", "history", "warning", f"{store.path}: does not exist yet", empty_fix)
+        yield CheckResult("", "store", "history", "warning", f"{store.path}: does not exist yet", empty_fix)
         return
     store.verify()
     for error in slices.find_damaged_files(store)[:1]:
-        yield Finding("", "store", "slice", "warning", str(error), "run colocate learn --full")
+        yield CheckResult("", "store", "slice", "warning", str(error), "run colocate learn --full")
     collected = {cluster.name for cluster in settings.clusters}
     sources = store.read(queries.read_source_health).to_pylist()
     if not sources and not store.read(training_data.list_clusters):
-        yield Finding("", "store", "history", "warning", f"{store.path}: nothing is stored", empty_fix)
+        yield CheckResult("", "store", "history", "warning", f"{store.path}: nothing is stored", empty_fix)
     for row in sources:
         late = row["watermark"] is not None and now - row["watermark"] > timedelta(hours=1)
         late = late and row["cluster"] in collected
@@ -129,37 +129,39 @@ def _check_history(settings: Settings, now: datetime) -> Iterator[Finding]:
         message = _describe_last_run(row)
         if row["watermark"] is not None:
             message += f", collected up to {format_minute(row['watermark'])} UTC"
-        yield Finding(row["cluster"], row["source"], "history", verdict, message, _history_fix(row, verdict))
+        yield CheckResult(row["cluster"], row["source"], "history", verdict, message, _history_fix(row, verdict))
     for gap in store.read(gaps.summarize_gaps):
         if not gap.lost or now - gap.until < settings.learn.period:
             yield _describe_gap(gap)
 
 
-def _describe_gap(gap: gaps.GapSummary) -> Finding:
+def _describe_gap(gap: gaps.GapSummary) -> CheckResult:
     ranges = f"{gap.count:,} gap{'' if gap.count == 1 else 's'} of {format_duration(gap.seconds)}"
     period = f"between {format_minute(gap.since)} and {format_minute(gap.until)} UTC"
     message = f"{ranges} {period}, {'given up' if gap.lost else 'retried by each collection'}: {gap.message}"
-    return Finding(gap.cluster, gap.source, f"gaps {gap.scope}".strip(), "warning", message, suggest_fix(gap.reason))
+    return CheckResult(
+        gap.cluster, gap.source, f"gaps {gap.scope}".strip(), "warning", message, suggest_fix(gap.reason)
+    )
 
 
-def _check_snapshot(settings: Settings, now: datetime, snapshot_fix: str) -> Iterator[Finding]:
+def _check_snapshot(settings: Settings, now: datetime, snapshot_fix: str) -> Iterator[CheckResult]:
     snapshot = settings.store.snapshot
     if not snapshot.exists():
-        yield Finding("", "store", "snapshot", "warning", f"{snapshot}: does not exist yet", snapshot_fix)
+        yield CheckResult("", "store", "snapshot", "warning", f"{snapshot}: does not exist yet", snapshot_fix)
         return
     loaded = load_or_upgrade_snapshot(Store(settings.store.path, settings.store.deadline), snapshot, now)
     age = now - loaded.created
     stale = age > settings.advice.stale_after
     message = f"{snapshot}: {format_duration(age.total_seconds())} old"
-    yield Finding("", "store", "snapshot", "warning" if stale else "ok", message, snapshot_fix if stale else "")
+    yield CheckResult("", "store", "snapshot", "warning" if stale else "ok", message, snapshot_fix if stale else "")
     for cluster in loaded.models:
         yield from check_findings(settings, loaded, cluster, now)
     for cluster, counts in loaded.attribution.items():
         problem, advice = describe_usable_share(counts)
         if problem:
-            yield Finding(cluster, "learn", "attribution", "warning", problem, advice)
+            yield CheckResult(cluster, "learn", "attribution", "warning", problem, advice)
         elif (share := compute_usable_share(counts)) is not None:
-            yield Finding(cluster, "learn", "attribution", "ok", f"usable share {int(100 * share)} %", "")
+            yield CheckResult(cluster, "learn", "attribution", "ok", f"usable share {int(100 * share)} %", "")
 
 
 def _describe_last_run(row: Mapping[str, Any]) -> str:
@@ -190,7 +192,7 @@ def read_stored(store: StoreSettings, read: Callable[[DuckDBPyConnection, str], 
     return Store(store.path, store.deadline).read(lambda con: read(con, cluster))
 
 
-def check_without_clusters(store: StoreSettings) -> Iterator[Finding]:
+def check_without_clusters(store: StoreSettings) -> Iterator[CheckResult]:
     """Check an installation without configured clusters, which is valid only with imported data."""
     path = store.path
     try:
@@ -200,11 +202,11 @@ def check_without_clusters(store: StoreSettings) -> Iterator[Finding]:
         return
     if imported:
         message = f"none is configured; imported from files: {', '.join(imported)}"
-        yield Finding("", "settings", "clusters", "ok", message)
+        yield CheckResult("", "settings", "clusters", "ok", message)
     elif _has_snapshot(store.snapshot):
-        yield Finding("", "settings", "clusters", "ok", "none is configured; the existing snapshot is served")
+        yield CheckResult("", "settings", "clusters", "ok", "none is configured; the existing snapshot is served")
     else:
-        yield Finding("", "settings", "clusters", "failed", "none is configured", "add a [[clusters]] section")
+        yield CheckResult("", "settings", "clusters", "failed", "none is configured", "add a [[clusters]] section")
 
 
 def _has_snapshot(path: Path) -> bool:

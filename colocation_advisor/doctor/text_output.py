@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Final
 
-from colocation_advisor.doctor.finding import Finding
+from colocation_advisor.doctor.check_result import CheckResult
 from colocation_advisor.doctor.learnability import VERDICT_CHECK
 from jobs.runtime.text_wrapping import wrap_text
 
@@ -11,7 +11,7 @@ _ORDER: Final = ("failed", "warning", "ok")
 _INDENT: Final = 9
 
 
-def render_findings(findings: Sequence[Finding]) -> str:
+def render_findings(findings: Sequence[CheckResult]) -> str:
     """List the checks with their fixes, failures first, and end with the verdict on what can be learned."""
     checks = [finding for finding in findings if finding.check != VERDICT_CHECK]
     several_clusters = len({check.cluster for check in checks if check.cluster}) > 1

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from colocation_advisor.doctor.finding import Finding, suggest_fix
+from colocation_advisor.doctor.check_result import CheckResult, suggest_fix
 from pipeline.collectors.missing_usage import RunningPod, find_pods_without_usage, list_cpu_samples
 from pipeline.collectors.workloads import ClusterObjects
 from pipeline.inventory import SeenMetrics
@@ -49,27 +49,27 @@ class Observations:
         return [pod for pod in pods if pod["phase"] == "Running" and pod["node"] not in not_ready]
 
 
-def check_running_pods(cluster: str, seen: Observations, window: Period, step: timedelta) -> Iterator[Finding]:
+def check_running_pods(cluster: str, seen: Observations, window: Period, step: timedelta) -> Iterator[CheckResult]:
     """Name the nodes whose running pods have no CPU usage in Prometheus."""
     pods = [RunningPod(pod["namespace"], pod["pod"], pod["node"], pod["started"]) for pod in seen.running_pods()]
     if not pods or "windows" not in seen.tables:
         return
     missing = find_pods_without_usage(list_cpu_samples(seen.tables["windows"], window, step), pods, window, step)
     if missing is None:
-        yield Finding(cluster, "prometheus", "running pods", "ok", "all have CPU usage")
+        yield CheckResult(cluster, "prometheus", "running pods", "ok", "all have CPU usage")
     else:
         fix = suggest_fix("missing_usage")
-        yield Finding(cluster, "prometheus", "running pods", "warning", missing.describe(), fix)
+        yield CheckResult(cluster, "prometheus", "running pods", "warning", missing.describe(), fix)
 
 
-def check_activations(cluster: str, namespace: str, count: int, seen: Observations) -> Finding:
+def check_activations(cluster: str, namespace: str, count: int, seen: Observations) -> CheckResult:
     """Report how many activations OpenWhisk lists for the last hour, and the likely cause if there are none.
 
     OpenWhisk can be configured not to store activation records. Functions then run although none is listed.
     """
     check = f"namespace {namespace}"
     if count:
-        return Finding(cluster, "openwhisk", check, "ok", f"{count:,} activations in the last hour")
+        return CheckResult(cluster, "openwhisk", check, "ok", f"{count:,} activations in the last hour")
     pods = {
         f"{pod['namespace']}/{pod['pod']}"
         for pod in seen.running_pods()
@@ -84,6 +84,6 @@ def check_activations(cluster: str, namespace: str, count: int, seen: Observatio
         number = len(busy or pods)
         state = f"{number:,} action {'pod is' if number == 1 else 'pods are'} {'busy' if busy else 'running'}"
         message += f", although {state}: OpenWhisk is probably not storing activation records"
-        return Finding(cluster, "openwhisk", check, "warning", message, _STORAGE_SETTINGS)
+        return CheckResult(cluster, "openwhisk", check, "warning", message, _STORAGE_SETTINGS)
     fix = "if functions did run, check OpenWhisk's settings for storing results (whisk.activation), and the clock"
-    return Finding(cluster, "openwhisk", check, "warning", message, fix)
+    return CheckResult(cluster, "openwhisk", check, "warning", message, fix)

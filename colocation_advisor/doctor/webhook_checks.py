@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from datetime import datetime
 
-from colocation_advisor.doctor.finding import Finding
+from colocation_advisor.doctor.check_result import CheckResult
 from featurestore.problems.published import read_findings
 from featurestore.snapshot import Snapshot
 from jobs.config import Settings
@@ -12,7 +12,7 @@ from jobs.config.client_factories import build_policy
 from rules.webhook_status import check_webhook
 
 
-def check_findings(settings: Settings, snapshot: Snapshot, cluster: str, now: datetime) -> Iterator[Finding]:
+def check_findings(settings: Settings, snapshot: Snapshot, cluster: str, now: datetime) -> Iterator[CheckResult]:
     """List the open noisy neighbours on which the webhook acts, and the others by what prevents that."""
     findings = read_findings(snapshot, cluster)
     neighbours = [finding for finding in findings.findings if finding.needs_action]
@@ -25,6 +25,6 @@ def check_findings(settings: Settings, snapshot: Snapshot, cluster: str, now: da
     for obstacle, pairs in pairs_by_obstacle.items():
         listed = f"{len(pairs):,} of {len(neighbours):,}: {'; '.join(pairs)}"
         if obstacle:
-            yield Finding(cluster, "webhook", "findings", "warning", f"does not act on {listed}", obstacle)
+            yield CheckResult(cluster, "webhook", "findings", "warning", f"does not act on {listed}", obstacle)
         else:
-            yield Finding(cluster, "webhook", "findings", "ok", f"acts on {listed}")
+            yield CheckResult(cluster, "webhook", "findings", "ok", f"acts on {listed}")

@@ -32,7 +32,7 @@ class Item:
 
 
 @dataclass(frozen=True)
-class Risk(Item):
+class RiskItem(Item):
     """What can go wrong after an action. A page highlights it."""
 
 

@@ -22,7 +22,7 @@ from colocation_advisor.report.blocks import (
     Patch,
     ProblemCard,
     Ranking,
-    Risk,
+    RiskItem,
     Section,
     Step,
     Table,
@@ -331,7 +331,7 @@ def render_block(block: Block) -> Element:
             title = element("h2", "", _name_story(block))
             figure = render_incident(block.incident, block.names)
             return element("article", "panel incident", title, element("p", "", block.text), figure)
-        case Risk():
+        case RiskItem():
             return element("p", "risk", element("strong", "", f"{block.label}: "), block.text)
         case Item():
             label = f"{block.label}: " if block.label else "• "

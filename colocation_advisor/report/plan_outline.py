@@ -8,7 +8,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from colocation_advisor.report import wording
-from colocation_advisor.report.blocks import Block, Command, Item, Patch, Risk, Section, Step, Table
+from colocation_advisor.report.blocks import Block, Command, Item, Patch, RiskItem, Section, Step, Table
 from featurestore.records.finding_parts import Action, Change, ComparedOption, HelmValues
 from jobs.runtime.json_conversion import to_jsonable
 from pipeline.formats import Names, count_noun, format_lost, format_share, join_names, join_workloads
@@ -66,7 +66,7 @@ def outline_action_page(action: Action, names: Names, days: float) -> list[Secti
     blocks: list[Block] = list(tabulate_edits([action], names))
     blocks += [Item("Change", _summarize_change(change, names)) for change in pasted if not change.edits]
     blocks += _describe_cost(action, names)
-    blocks += [Risk("Risk", risk) for risk in action.risks]
+    blocks += [RiskItem("Risk", risk) for risk in action.risks]
     if pasted:
         blocks.append(Patch([*(f"{change.command} &&" for change in pasted[:-1]), pasted[-1].command]))
     blocks += _describe_changes(replace(action, changes=action.changes[len(pasted) :]), names, Detail.EVERYTHING)
@@ -97,7 +97,7 @@ def _describe_reason(action: Action) -> Item:
 
 def _describe_warnings(action: Action) -> list[Item]:
     """The risks come last, so that they stand directly above the commands."""
-    return [*(Item("Note", note) for note in action.notes), *(Risk("Risk", risk) for risk in action.risks)]
+    return [*(Item("Note", note) for note in action.notes), *(RiskItem("Risk", risk) for risk in action.risks)]
 
 
 def _compare_options(action: Action, days: float) -> Iterator[Table]:

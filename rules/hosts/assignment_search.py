@@ -119,7 +119,7 @@ def match_distinct_nodes(domains: Sequence[NodeSet]) -> tuple[dict[int, int], fr
 
 
 @dataclass(frozen=True, slots=True)
-class Problem:
+class ConstraintProblem:
     """A constraint problem whose variables take node indices as values.
 
     Attributes:
@@ -139,7 +139,7 @@ class Problem:
 
 #: The value of each variable, "impossible" if there is provably none, or "undecided" after a timeout.
 Solution = tuple[int, ...] | Literal["impossible", "undecided"]
-Solver = Callable[[Problem], Solution]
+Solver = Callable[[ConstraintProblem], Solution]
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,7 +173,7 @@ def solve_exactly(units: Sequence[Unit], slots: PoolSlots, solve: Solver) -> Map
     variable = {unit.number: len(domains) + position for position, unit in enumerate(hard)}
     domains += [unit.nodes for unit in hard]
     solution = solve(
-        Problem(
+        ConstraintProblem(
             domains=tuple(domains),
             different=tuple(_all_different_groups(hard, variable, slots.pools, pool_variables)),
             equal=tuple(
@@ -204,7 +204,7 @@ def find_placement(
     hard = [unit for unit in narrowed if unit.number not in easy]
     variable = {unit.number: position for position, unit in enumerate(hard)}
     solution = solve(
-        Problem(
+        ConstraintProblem(
             domains=tuple(unit.nodes for unit in hard),
             different=tuple(_all_different_groups(hard, variable, (), {})),
             equal=(),

@@ -10,7 +10,7 @@ from rules.hosts.assignment_search import match_distinct_nodes
 from rules.hosts.job_parser import DEFAULT_POOL
 from rules.hosts.label_keys import OFFERED_LABEL
 from rules.hosts.model import Conflict, ConflictKind, Host, Job, Operator, Pe, PeId, Pool, describe_pes, make_conflict
-from rules.hosts.node_bitsets import Cluster, NodeSet, iter_nodes
+from rules.hosts.node_bitsets import JobNodes, NodeSet, iter_nodes
 from rules.hosts.placement_units import ResolvedHost, Unit, allowed_by_other_jobs, resolve_host
 from rules.view.labels import is_valid_label_value
 
@@ -65,7 +65,7 @@ def _check_fusion(pe: Pe) -> Iterator[Conflict]:
 
 
 def pool_conflicts(
-    job: Job, cluster: Cluster, candidates: Mapping[str, NodeSet], pool_users: Mapping[str, Sequence[Pe]]
+    job: Job, cluster: JobNodes, candidates: Mapping[str, NodeSet], pool_users: Mapping[str, Sequence[Pe]]
 ) -> Iterator[Conflict]:
     """Yield the reasons why a stream job's host pools (named sets of nodes) are invalid, even for unused pools."""
     for pool in job.pools.values():
@@ -103,7 +103,7 @@ def _pool_too_small_message(pool: Pool, candidates: NodeSet) -> str:
     return f"pool {pool.name} needs {pool.size} usable {nodes}{tags}{kind}, but found {candidates.bit_count()}"
 
 
-def _check_literal_pool(pool: Pool, cluster: Cluster, users: Sequence[Pe]) -> Iterator[Conflict]:
+def _check_literal_pool(pool: Pool, cluster: JobNodes, users: Sequence[Pe]) -> Iterator[Conflict]:
     seen: dict[object, str] = {}
     for host in pool.hosts:
         position = cluster.find_node(host)
@@ -118,7 +118,7 @@ def _check_literal_pool(pool: Pool, cluster: Cluster, users: Sequence[Pe]) -> It
 
 
 def resolve_hosts(
-    job: Job, cluster: Cluster, candidates: Mapping[str, NodeSet]
+    job: Job, cluster: JobNodes, candidates: Mapping[str, NodeSet]
 ) -> tuple[list[tuple[ResolvedHost, ...]], list[Conflict]]:
     """Find the nodes that each `host()` constraint of a stream job allows, by pod, and return any conflicts too."""
     resolved: list[tuple[ResolvedHost, ...]] = []
@@ -156,7 +156,7 @@ def _check_index(job: Job, pe: Pe, host: Host) -> Conflict | None:
     return None
 
 
-def _check_usable(cluster: Cluster, pe: Pe, targets: Sequence[ResolvedHost]) -> Iterator[Conflict]:
+def _check_usable(cluster: JobNodes, pe: Pe, targets: Sequence[ResolvedHost]) -> Iterator[Conflict]:
     usable = cluster.usable(pe.template)
     if not usable:
         message = (
@@ -229,7 +229,7 @@ def unit_conflicts(job: Job, unit: Unit, unplaceable: Container[PeId]) -> Iterat
 
 
 def restrict_by_other_jobs(
-    job: Job, cluster: Cluster, units: Sequence[Unit], pod_labels: Mapping[PeId, Mapping[str, str]]
+    job: Job, cluster: JobNodes, units: Sequence[Unit], pod_labels: Mapping[PeId, Mapping[str, str]]
 ) -> Iterator[Conflict]:
     """Remove the nodes that other jobs' pods rule out, and yield a conflict if a unit has none left.
 
@@ -247,7 +247,7 @@ def restrict_by_other_jobs(
         unit.nodes = remaining
 
 
-def restrict_by_size(cluster: Cluster, units: Sequence[Unit]) -> Iterator[Conflict]:
+def restrict_by_size(cluster: JobNodes, units: Sequence[Unit]) -> Iterator[Conflict]:
     """Remove the nodes that are too small for a unit's pods, and yield a conflict if a unit has none left.
 
     Requests are compared with allocatable resources, whatever else runs on the nodes. Units are modified in place.
@@ -261,7 +261,7 @@ def restrict_by_size(cluster: Cluster, units: Sequence[Unit]) -> Iterator[Confli
             unit.nodes = remaining
 
 
-def total_size_conflicts(cluster: Cluster, units: Sequence[Unit]) -> Iterator[Conflict]:
+def total_size_conflicts(cluster: JobNodes, units: Sequence[Unit]) -> Iterator[Conflict]:
     """Yield a conflict for each resource of which the pods request more than all their nodes can allocate."""
     usable: NodeSet = 0
     for unit in units:
@@ -280,7 +280,7 @@ def _sum_requests(pes: Iterable[Pe]) -> Mapping[str, float]:
     return total
 
 
-def shared_host_conflicts(cluster: Cluster, units: Sequence[Unit]) -> Iterator[Conflict]:
+def shared_host_conflicts(cluster: JobNodes, units: Sequence[Unit]) -> Iterator[Conflict]:
     """Yield conflicts between a stream job's pods that `host()` binds to the same node but that must run apart."""
     for target, sharing in _units_by_fixed_host(cluster, units).items():
         for unit in sharing:
@@ -299,7 +299,7 @@ def shared_host_conflicts(cluster: Cluster, units: Sequence[Unit]) -> Iterator[C
                 yield make_conflict("colocated-and-exlocated", pes, [token], message)
 
 
-def _units_by_fixed_host(cluster: Cluster, units: Sequence[Unit]) -> Mapping[str, list[Unit]]:
+def _units_by_fixed_host(cluster: JobNodes, units: Sequence[Unit]) -> Mapping[str, list[Unit]]:
     """Collect the groups of co-located pods that `host()` binds to each node or position in a host pool."""
     by_target: dict[str, list[Unit]] = {}
     for unit in units:

@@ -46,7 +46,7 @@ class Host:
 
 
 @dataclass(frozen=True, slots=True)
-class Placement:
+class OperatorPlacement:
     """The placement constraints of one operator. Tokens are unique and in source order."""
 
     hosts: tuple[Host, ...] = ()
@@ -66,7 +66,7 @@ class Operator:
     """
 
     name: str
-    placement: Placement = field(default_factory=Placement)
+    placement: OperatorPlacement = field(default_factory=OperatorPlacement)
 
 
 @dataclass(frozen=True, slots=True)

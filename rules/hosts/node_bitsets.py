@@ -69,7 +69,7 @@ def parse_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | 
         return None
 
 
-class Cluster:
+class JobNodes:
     """The nodes on which one job is placed, indexed by creation time and then by name.
 
     The job's own exclusive taint is ignored, because planning decides again which nodes are exclusive.

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from rules.hosts import label_keys
 from rules.hosts.job_parser import DEFAULT_POOL
 from rules.hosts.model import Host, Job, Pe, Pool, group_by_shared_token
-from rules.hosts.node_bitsets import Cluster, NodeSet
+from rules.hosts.node_bitsets import JobNodes, NodeSet
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +69,7 @@ class Unit:
         )
 
 
-def resolve_host(job: Job, cluster: Cluster, pools: Mapping[str, NodeSet], host: Host) -> ResolvedHost | None:
+def resolve_host(job: Job, cluster: JobNodes, pools: Mapping[str, NodeSet], host: Host) -> ResolvedHost | None:
     """Find the nodes that a `host()` clause allows, or None if its node or pool index is unknown.
 
     `pools` holds the candidate nodes of each pool.
@@ -90,7 +90,7 @@ def resolve_host(job: Job, cluster: Cluster, pools: Mapping[str, NodeSet], host:
     return ResolvedHost(host, pools[pool.name], pool.name, host.index)
 
 
-def build_units(job: Job, cluster: Cluster, hosts_by_pe: Sequence[tuple[ResolvedHost, ...]]) -> list[Unit]:
+def build_units(job: Job, cluster: JobNodes, hosts_by_pe: Sequence[tuple[ResolvedHost, ...]]) -> list[Unit]:
     """Group a job's PEs into units that must share a node. If colocation is only preferred, each PE is a unit."""
     groups = (
         [[number] for number in range(len(job.pes))]
@@ -101,7 +101,7 @@ def build_units(job: Job, cluster: Cluster, hosts_by_pe: Sequence[tuple[Resolved
 
 
 def _build_unit(
-    cluster: Cluster, number: int, group: Sequence[int], job: Job, hosts_by_pe: Sequence[tuple[ResolvedHost, ...]]
+    cluster: JobNodes, number: int, group: Sequence[int], job: Job, hosts_by_pe: Sequence[tuple[ResolvedHost, ...]]
 ) -> Unit:
     pes = tuple(job.pes[member] for member in group)
     hosts = tuple(dict.fromkeys(host for member in group for host in hosts_by_pe[member]))
@@ -139,7 +139,7 @@ def sized_pools(job: Job) -> list[Pool]:
     return sorted((pool for pool in job.pools.values() if pool.sized), key=lambda pool: not pool.exclusive)
 
 
-def allowed_by_other_jobs(job: Job, cluster: Cluster, unit: Unit, pe: Pe, labels: Mapping[str, str]) -> NodeSet:
+def allowed_by_other_jobs(job: Job, cluster: JobNodes, unit: Unit, pe: Pe, labels: Mapping[str, str]) -> NodeSet:
     """Return the nodes that the pods of other jobs leave to one PE of a unit. `labels` are its placement labels."""
     template_labels = (pe.template.get("metadata") or {}).get("labels") or {}
     nodes = cluster.all_nodes & ~cluster.blocked_by_anti_affinity(job.namespace, {**template_labels, **labels})

@@ -10,7 +10,7 @@ from rules.hosts.assignment_search import PoolSlots, Solver, allowed_nodes, hard
 from rules.hosts.infeasible_core import explain_infeasible
 from rules.hosts.label_keys import EXCLUSIVE_TAINT, MEMBER_PREFIX, PE_LABEL, member_key
 from rules.hosts.model import Conflict, Job, PeId, make_conflict
-from rules.hosts.node_bitsets import Cluster
+from rules.hosts.node_bitsets import JobNodes
 from rules.hosts.placement_units import Unit, build_units, pes_by_pool, sized_pools
 from rules.hosts.pod_manifests import build_pod_labels, build_pod_rules, build_steering_terms
 from rules.hosts.pod_rules import PodRules
@@ -51,7 +51,7 @@ class Rejection:
     conflicts: tuple[Conflict, ...]
 
 
-def plan_job(job: Job, cluster: Cluster, solve: Solver) -> Plan | Rejection:
+def plan_job(job: Job, cluster: JobNodes, solve: Solver) -> Plan | Rejection:
     """Plan a job, or return every conflict that prevents it.
 
     The result is exact: a plan has a valid placement and a rejected job has none, except that a solver timeout gives
@@ -111,7 +111,7 @@ def plan_job(job: Job, cluster: Cluster, solve: Solver) -> Plan | Rejection:
 
 def _assign_pools(
     job: Job,
-    cluster: Cluster,
+    cluster: JobNodes,
     candidates: Mapping[str, int],
     units: Sequence[Unit],
     solve: Solver,

@@ -25,7 +25,7 @@ from rules.hosts.label_keys import (
     pod_name,
 )
 from rules.hosts.model import Job, Pe, PeId
-from rules.hosts.node_bitsets import Cluster, NodeSet, iter_nodes, tag_expressions
+from rules.hosts.node_bitsets import JobNodes, NodeSet, iter_nodes, tag_expressions
 from rules.hosts.placement_units import ResolvedHost, Unit, allowed_by_other_jobs
 from rules.hosts.pod_rules import PodRules
 from rules.hosts.steering import Steering
@@ -68,7 +68,7 @@ def build_manifest(job: Job, pe: Pe, rules: PodRules) -> Json:
 
 
 def build_pod_rules(
-    job: Job, cluster: Cluster, units: Sequence[Unit], labels: Mapping[PeId, Mapping[str, str]]
+    job: Job, cluster: JobNodes, units: Sequence[Unit], labels: Mapping[PeId, Mapping[str, str]]
 ) -> dict[PeId, PodRules]:
     """Return the labels, tolerations and affinity of each pod of a stream job, in the order of `job.pes`."""
     pins = _pinned_nodes(cluster, units)
@@ -81,7 +81,7 @@ def build_pod_rules(
 
 
 def build_steering_terms(
-    job: Job, cluster: Cluster, units: Sequence[Unit], labels: Mapping[PeId, Mapping[str, str]], steering: Steering
+    job: Job, cluster: JobNodes, units: Sequence[Unit], labels: Mapping[PeId, Mapping[str, str]], steering: Steering
 ) -> dict[PeId, RequiredNodeTerm]:
     """Return the node affinity of the pods that could otherwise lead the scheduler into a dead end."""
     terms = {}
@@ -99,7 +99,7 @@ def build_steering_terms(
     return terms
 
 
-def _shorter_term(cluster: Cluster, nodes: NodeSet, excluded: NodeSet) -> RequiredNodeTerm:
+def _shorter_term(cluster: JobNodes, nodes: NodeSet, excluded: NodeSet) -> RequiredNodeTerm:
     """Name the allowed nodes or the excluded ones, whichever are fewer. A field selector takes only one value."""
     if nodes.bit_count() <= excluded.bit_count():
         names = [cluster.names[node] for node in iter_nodes(nodes)]
@@ -109,7 +109,7 @@ def _shorter_term(cluster: Cluster, nodes: NodeSet, excluded: NodeSet) -> Requir
 
 
 def _rules_for_pe(
-    job: Job, cluster: Cluster, unit: Unit, position: int, labels: Mapping[str, str], avoided: Sequence[str]
+    job: Job, cluster: JobNodes, unit: Unit, position: int, labels: Mapping[str, str], avoided: Sequence[str]
 ) -> PodRules:
     pe = unit.pes[position]
     hosts = unit.hosts_by_pe[position]
@@ -142,7 +142,7 @@ def _pod_terms(job: Job, unit: Unit, pe: Pe) -> Iterator[PodTerm]:
 
 
 def _node_terms(
-    job: Job, cluster: Cluster, pe: Pe, hosts: Sequence[ResolvedHost], avoided: Sequence[str], exclusive: bool
+    job: Job, cluster: JobNodes, pe: Pe, hosts: Sequence[ResolvedHost], avoided: Sequence[str], exclusive: bool
 ) -> Iterator[RequiredNodeTerm]:
     bound = False
     for target in hosts:
@@ -162,7 +162,7 @@ def _node_terms(
             )
 
 
-def _node_term(job: Job, cluster: Cluster, target: ResolvedHost, declared_by_pe: bool) -> RequiredNodeTerm | None:
+def _node_term(job: Job, cluster: JobNodes, target: ResolvedHost, declared_by_pe: bool) -> RequiredNodeTerm | None:
     """Return the node affinity that enforces a stream job's `host()` constraint, or None if none is needed."""
     if target.pinned and declared_by_pe:
         return None
@@ -186,7 +186,7 @@ def _single_node(target: ResolvedHost) -> int:
     return next(iter_nodes(target.nodes))
 
 
-def _pinned_nodes(cluster: Cluster, units: Sequence[Unit]) -> list[tuple[str, Unit]]:
+def _pinned_nodes(cluster: JobNodes, units: Sequence[Unit]) -> list[tuple[str, Unit]]:
     """Return (node name, group of co-located pods) for each `host()` constraint that pins a pod to a named node."""
     return [(cluster.names[_single_node(target)], unit) for unit in units for target in unit.hosts if target.pinned]
 

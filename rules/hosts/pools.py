@@ -4,14 +4,14 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from rules.hosts import label_keys
 from rules.hosts.model import Job, Pe, Pool
-from rules.hosts.node_bitsets import Cluster, NodeSet, iter_nodes
+from rules.hosts.node_bitsets import JobNodes, NodeSet, iter_nodes
 from rules.hosts.placement_units import Unit, sized_pools
 
 #: Node names of each pool by index. None marks an index without a known node.
 PoolMembers = Mapping[str, Sequence[str | None]]
 
 
-def pool_candidates(cluster: Cluster, pool: Pool, users: Iterable[Pe]) -> NodeSet:
+def pool_candidates(cluster: JobNodes, pool: Pool, users: Iterable[Pe]) -> NodeSet:
     """Return the nodes that may belong to a pool. `users` are the pods that refer to it.
 
     A fixed-size pool uses Ready, uncordoned nodes whose taints at least one of those pods tolerates and that are not
@@ -32,7 +32,7 @@ def pool_candidates(cluster: Cluster, pool: Pool, users: Iterable[Pe]) -> NodeSe
     return cluster.without_foreign(nodes) if pool.exclusive else nodes
 
 
-def members_from_labels(job: Job, cluster: Cluster) -> PoolMembers:
+def members_from_labels(job: Job, cluster: JobNodes) -> PoolMembers:
     """Read the members of each fixed-size pool from node labels: node names by position, with None for a vacancy."""
     members_by_pool: dict[str, Sequence[str | None]] = {}
     for pool in sized_pools(job):
@@ -55,7 +55,7 @@ def members_from_labels(job: Job, cluster: Cluster) -> PoolMembers:
 
 
 def choose_members(
-    job: Job, cluster: Cluster, candidates: Mapping[str, NodeSet], previous: PoolMembers, units: Sequence[Unit]
+    job: Job, cluster: JobNodes, candidates: Mapping[str, NodeSet], previous: PoolMembers, units: Sequence[Unit]
 ) -> dict[str, list[int]]:
     """Choose nodes for each host pool that has a size: its previous members first, then free candidates.
 
@@ -108,7 +108,7 @@ def _pinned_nodes(units: Sequence[Unit]) -> NodeSet:
     return nodes
 
 
-def _valid_members(cluster: Cluster, nodes: NodeSet, previous: Sequence[str | None]) -> list[int | None]:
+def _valid_members(cluster: JobNodes, nodes: NodeSet, previous: Sequence[str | None]) -> list[int | None]:
     """Convert a host pool's previous node names to node indices, with None for duplicate or ineligible nodes."""
     members: list[int | None] = []
     for name in previous:

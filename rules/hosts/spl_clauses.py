@@ -14,7 +14,7 @@ import re
 from typing import Final
 
 from rules.hosts.label_keys import tag_key
-from rules.hosts.model import Host, Placement, Pool
+from rules.hosts.model import Host, OperatorPlacement, Pool
 from rules.hosts.spl_lexer import Cursor
 
 _TOKEN_CLAUSES: Final = {
@@ -31,7 +31,7 @@ _TAG: Final = re.compile(r"[A-Za-z][A-Za-z0-9_]*")
 _MAX_TAG_LENGTH: Final = 63 - (len(tag_key("")) - tag_key("").index("/") - 1)
 
 
-def parse_placement(text: str, source: str) -> Placement:
+def parse_placement(text: str, source: str) -> OperatorPlacement:
     """Parse the text of a `placement` clause. Empty text means no constraints.
 
     Raises:
@@ -42,7 +42,7 @@ def parse_placement(text: str, source: str) -> Placement:
         cursor.take()
     if cursor.at("placement") and cursor.peek().value == ":":
         cursor.take(), cursor.take()
-    placement = Placement() if cursor.next.kind == "end" else read_placement(cursor)
+    placement = OperatorPlacement() if cursor.next.kind == "end" else read_placement(cursor)
     cursor.accept(";")
     if cursor.next.kind != "end":
         cursor.fail(f"expected ',' or the end, not {cursor.next}")
@@ -59,7 +59,7 @@ def parse_pool(name: str, text: str, source: str) -> Pool:
     return pool
 
 
-def read_placement(cursor: Cursor) -> Placement:
+def read_placement(cursor: Cursor) -> OperatorPlacement:
     """Parse a stream operator's comma-separated placement constraints, such as `host(...)`, at the cursor."""
     hosts: list[Host] = []
     tokens: dict[str, list[str]] = {field: [] for field in _TOKEN_CLAUSES.values()}
@@ -78,7 +78,7 @@ def read_placement(cursor: Cursor) -> Placement:
             cursor.fail(f"expected one of {_CLAUSE_NAMES}, not {word}", word)
         if not cursor.accept(","):
             lists = {field: tuple(dict.fromkeys(values)) for field, values in tokens.items()}
-            return Placement(hosts=tuple(hosts), **lists, **flags)  # type: ignore[arg-type]  # mixed value types
+            return OperatorPlacement(hosts=tuple(hosts), **lists, **flags)  # type: ignore[arg-type]  # mixed value types
 
 
 def read_pools(cursor: Cursor) -> dict[str, Pool]:

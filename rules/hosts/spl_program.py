@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from rules.hosts.model import Operator, Pe, Placement, Pool, group_by_shared_token
+from rules.hosts.model import Operator, OperatorPlacement, Pe, Pool, group_by_shared_token
 from rules.hosts.spl_clauses import read_placement, read_pools
 from rules.hosts.spl_lexer import Cursor, Token
 
@@ -20,7 +20,7 @@ _MAX_OPERATORS: Final = 20_000
 
 @dataclass(slots=True)
 class _Config:
-    placement: Placement = field(default_factory=Placement)
+    placement: OperatorPlacement = field(default_factory=OperatorPlacement)
     pools: dict[str, Pool] = field(default_factory=dict)
     pools_token: Token | None = None
 
@@ -71,7 +71,7 @@ def parse_program(text: str, source: str) -> tuple[tuple[Operator, ...], dict[st
             )
     if _expanded_size(main, composites, {}, 0) > _MAX_OPERATORS:
         cursor.fail(f"composite {main.name} expands to more than {_MAX_OPERATORS} operators", main.token)
-    operators = tuple(_expand(cursor, main, composites, "", Placement(), 0))
+    operators = tuple(_expand(cursor, main, composites, "", OperatorPlacement(), 0))
     if not operators:
         cursor.fail("the program has no operators", main.token)
     seen: set[str] = set()
@@ -121,7 +121,7 @@ def _expand(
     composite: _Composite,
     composites: Mapping[str, _Composite],
     prefix: str,
-    inherited: Placement,
+    inherited: OperatorPlacement,
     depth: int,
 ) -> Iterator[Operator]:
     """Yield the operators of an SPL composite (a reusable subgraph), expanding nested composites."""
@@ -137,7 +137,7 @@ def _expand(
             yield from _expand(cursor, inner, composites, f"{prefix}{invocation.name}.", placement, depth + 1)
 
 
-def _inherit_placement(outer: Placement, inner: Placement) -> Placement:
+def _inherit_placement(outer: OperatorPlacement, inner: OperatorPlacement) -> OperatorPlacement:
     """Add the constraints of a composite to an operator in it. The operator's own `host()` wins."""
     lists = {
         name: tuple(dict.fromkeys((*getattr(outer, name), *getattr(inner, name))))

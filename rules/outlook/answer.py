@@ -12,7 +12,7 @@ from pipeline.formats import format_bytes
 from rules.affinity.recommendation_warnings import list_autoscalers
 from rules.outlook.admission import list_unchecked_keys
 from rules.outlook.cluster import read_table, with_state, with_tables
-from rules.outlook.replicas import Placement, count_new_nodes, list_obstacles, may_preempt
+from rules.outlook.replicas import ReplicaPlacement, count_new_nodes, list_obstacles, may_preempt
 from rules.outlook.turn import Turn
 from rules.recommend import RankedNode
 from rules.remedies.state import count_nodes, join_names
@@ -108,7 +108,7 @@ def _judge_fit(turn: Turn) -> _Fit:
     return _Fit(False, f"{summary}: {obstacles}.", unchecked)
 
 
-def _describe_fit(placement: Placement) -> str:
+def _describe_fit(placement: ReplicaPlacement) -> str:
     if placement.wanted == 1:
         return "The pod does not fit" if placement.pending else "The pod fits"
     if placement.pending:

@@ -107,7 +107,7 @@ class HostPort(NamedTuple):
         return shares_address and (self.protocol, self.port) == (other.protocol, other.port)
 
 
-class Placement(NamedTuple):
+class ReplicaPlacement(NamedTuple):
     """The predicted nodes of the replicas. The arrays have the shape (n_nodes,).
 
     Attributes:
@@ -212,7 +212,7 @@ def count_wanted(replicas: Replicas, view: View) -> int:
     return int(_find_allowed_nodes(replicas, view).sum()) if replicas.count is None else replicas.count
 
 
-def place(replicas: Replicas, cluster: Cluster, admitted: int = _MAX_REPLICAS) -> Placement:
+def place(replicas: Replicas, cluster: Cluster, admitted: int = _MAX_REPLICAS) -> ReplicaPlacement:
     """Place as many replicas as fit, but at most `admitted`. Raises `BadInput` for an absurd weight or skew."""
     view = cluster.view
     pod = replicas.pod
@@ -222,7 +222,7 @@ def place(replicas: Replicas, cluster: Cluster, admitted: int = _MAX_REPLICAS) -
     if replicas.count is None:
         feasible = allowed & find_feasible_nodes(view, pod) & _find_volume_nodes(replicas, view, 0)
         counts = (feasible & (feasible.cumsum() <= count)).astype(np.int64)
-        return Placement(wanted, counts, counts)
+        return ReplicaPlacement(wanted, counts, counts)
 
     per_node = 1 if list_host_ports(replicas.spec) else _MAX_REPLICAS
 
@@ -236,10 +236,10 @@ def place(replicas: Replicas, cluster: Cluster, admitted: int = _MAX_REPLICAS) -
     if counts.sum() == MAX_PLAYED:
         slots = np.min(list(_count_slots(pod, view).values()), axis=0).clip(max=per_node)
         counts = counts + _distribute(count - MAX_PLAYED, allowed * slots - counts)
-    return Placement(wanted, counts, np.maximum(most, counts))
+    return ReplicaPlacement(wanted, counts, np.maximum(most, counts))
 
 
-def place_in_each_zone(replicas: Replicas, cluster: Cluster) -> dict[str, Placement]:
+def place_in_each_zone(replicas: Replicas, cluster: Cluster) -> dict[str, ReplicaPlacement]:
     """Place an even share of the replicas in each zone that their volumes allow. The result is by zone.
 
     A provisioner that does not wait for the pod may choose any zone, and takes them in turn for a StatefulSet.
@@ -316,7 +316,7 @@ def _distribute(count: int, slots: Ints) -> Ints:
     return np.diff(totals, prepend=0)
 
 
-def list_obstacles(replicas: Replicas, cluster: Cluster, placement: Placement) -> Iterator[str]:
+def list_obstacles(replicas: Replicas, cluster: Cluster, placement: ReplicaPlacement) -> Iterator[str]:
     """Yield clauses that say why no node takes another replica. Each node counts for its first obstacle."""
     view = cluster.view
     pod = replicas.pod

@@ -19,7 +19,7 @@ from rules.outlook.cluster import append_rows, describe_pod, read_table, with_st
 from rules.outlook.node_risks import DEMAND, NodeRisks, Usage
 from rules.outlook.replicas import (
     MAX_PLAYED,
-    Placement,
+    ReplicaPlacement,
     Replicas,
     count_wanted,
     list_host_ports,
@@ -107,14 +107,14 @@ class Turn:
         return admit(self.replicas, self.cluster, wanted, [claims.values() for claims in self._volumes.new_claims])
 
     @cached_property
-    def placement(self) -> Placement:
+    def placement(self) -> ReplicaPlacement:
         """The nodes of the pods."""
         placement = place(self.replicas, self.cluster, self.admission.pods)
         in_zones = [each.most for each in self._zone_placements.values()]
         return placement._replace(most=np.max([placement.most, *in_zones], axis=0))
 
     @cached_property
-    def _zone_placements(self) -> dict[str, Placement]:
+    def _zone_placements(self) -> dict[str, ReplicaPlacement]:
         return place_in_each_zone(self.replicas, self.cluster) if self._volumes.immediate_class else {}
 
     @cached_property

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from colocation_advisor.doctor import check_runner, kubernetes_checks
-from colocation_advisor.doctor.finding import Finding
+from colocation_advisor.doctor.check_result import CheckResult
 from jobs import config
 from jobs.config import DiskSettings, ServeSettings
 from jobs.config.feature_settings import StreamsSettings
@@ -28,7 +28,7 @@ def cluster(tmp_path: Path) -> Iterator[FakeCluster]:
 
 def run_doctor(
     cluster: FakeCluster, clock_offset: timedelta = timedelta(0), **groups: object
-) -> dict[tuple[str, str], Finding]:
+) -> dict[tuple[str, str], CheckResult]:
     """Run the checks with some groups of settings replaced and with a shifted local clock."""
     settings = config.load_settings(cluster.home / "colocate.toml").model_copy(update=groups)
     store = settings.store.model_copy(

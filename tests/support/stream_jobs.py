@@ -13,7 +13,7 @@ from rules.framework.advice import Json
 from rules.hosts import label_keys
 from rules.hosts.job_parser import parse_job
 from rules.hosts.model import Conflict, Job, PeId
-from rules.hosts.node_bitsets import Cluster, HostNode, StreamPod
+from rules.hosts.node_bitsets import HostNode, JobNodes, StreamPod
 from rules.hosts.plan import Plan, Rejection, plan_job
 from rules.hosts.pod_manifests import build_manifest
 from rules.hosts.pod_rules import PodRules
@@ -45,7 +45,7 @@ def hosts(*names: str) -> list[HostNode]:
 
 def try_plan(job: Job, nodes: Sequence[HostNode], pods: Sequence[StreamPod] = (), **more: Any) -> Plan | Rejection:
     """Return the job's plan or rejection."""
-    cluster = Cluster(nodes, pods, job.name, job.namespace)
+    cluster = JobNodes(nodes, pods, job.name, job.namespace)
     return plan_job(job, cluster, make_solver(timedelta(seconds=20)), **more)
 
 

@@ -12,7 +12,7 @@ from colocation_advisor.cli.help_examples import EXAMPLES, walk_commands
 from colocation_advisor.cli.help_layout import describe_parameter
 from colocation_advisor.cli.main import app
 from colocation_advisor.cli.regions import REQUEST_COLUMNS
-from colocation_advisor.doctor.finding import Finding
+from colocation_advisor.doctor.check_result import CheckResult
 from colocation_advisor.report.tables import DECISION_SCHEMA, TABLE_SPECS
 from colocation_advisor.scanner.output_files import CSV_COLUMNS
 from featurestore.records.findings import Findings
@@ -85,7 +85,7 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
     },
     "import": {"": _field_names(importing.ImportResult)},
     "store purge": {"": _field_names(importing.PurgedTable)},
-    "doctor": {"": _field_names(Finding)},
+    "doctor": {"": _field_names(CheckResult)},
     "recommend": {
         "": _field_names(Recommendation),
         "-o json": "A custom resource that was not checked has only `kind`, `namespace`, `name` and `reason`.",

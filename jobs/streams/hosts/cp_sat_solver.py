@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from datetime import timedelta
 
-from rules.hosts.assignment_search import Problem, Solution, Solver
+from rules.hosts.assignment_search import ConstraintProblem, Solution, Solver
 from rules.hosts.node_bitsets import iter_nodes
 
 
@@ -19,7 +19,7 @@ def make_solver(limit: timedelta, clock: Callable[[], float] = time.monotonic) -
     """
     deadline: list[float] = []
 
-    def solve(problem: Problem) -> Solution:
+    def solve(problem: ConstraintProblem) -> Solution:
         if not deadline:
             deadline.append(clock() + limit.total_seconds())
         remaining = deadline[0] - clock()
@@ -28,7 +28,7 @@ def make_solver(limit: timedelta, clock: Callable[[], float] = time.monotonic) -
     return solve
 
 
-def _run_cp_sat(problem: Problem, seconds: float) -> Solution:
+def _run_cp_sat(problem: ConstraintProblem, seconds: float) -> Solution:
     from ortools.sat.python import cp_model  # takes half a second, and most jobs never need it
 
     if not all(problem.domains):

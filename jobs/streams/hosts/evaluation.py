@@ -9,7 +9,7 @@ from jobs.streams.hosts.cp_sat_solver import make_solver
 from jobs.streams.hosts.inputs import ClusterState
 from rules.framework.advice import Json
 from rules.hosts.model import Conflict, Job, PeId
-from rules.hosts.node_bitsets import Cluster
+from rules.hosts.node_bitsets import JobNodes
 from rules.hosts.plan import NodeAction, Plan, node_actions, plan_job
 from rules.hosts.pod_manifests import build_manifest
 
@@ -56,7 +56,7 @@ def evaluate_job(job: Job, state: ClusterState, limit: timedelta) -> JobEvaluati
 
     `limit` bounds the time spent searching for a placement.
     """
-    result = plan_job(job, Cluster(state.nodes, state.pods, job.name, job.namespace), make_solver(limit))
+    result = plan_job(job, JobNodes(state.nodes, state.pods, job.name, job.namespace), make_solver(limit))
     if not isinstance(result, Plan):
         return JobEvaluation(job, None, conflicts=result.conflicts)
     pods = tuple(build_manifest(job, pe, result.rules[pe.id]) for pe in job.pes)

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import pytest
 
 from colocation_advisor.doctor.alert_checks import RECORDED_SERIES, check_alerts
-from colocation_advisor.doctor.finding import Finding
+from colocation_advisor.doctor.check_result import CheckResult
 from jobs.config import PrometheusSettings
 from pipeline.clients.prometheus import PrometheusClient
 from tests.support.http_server import ReceivedRequest, Reply, serve_http
@@ -18,7 +18,7 @@ from tests.support.prometheus import needs_prometheus, start_prometheus
 RULES = REPOSITORY / "deploy/chart/files/rules.yaml"
 
 
-def check(url: str, job: str = "ops/advisor") -> list[Finding]:
+def check(url: str, job: str = "ops/advisor") -> list[CheckResult]:
     settings = PrometheusSettings(url=url, advisor_job=job, advisor_rules=True)
     with closing(PrometheusClient(url)) as client:
         return list(check_alerts("c", client, settings, datetime.now(UTC)))

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from colocation_advisor.doctor import check_runner
-from colocation_advisor.doctor.finding import Finding
+from colocation_advisor.doctor.check_result import CheckResult
 from jobs import config
 
 Handler = Callable[[socket.socket, Event], None]
@@ -120,7 +120,7 @@ def short_writer_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"{module}.REQUEST_TIMEOUT", timedelta(milliseconds=300))
 
 
-def _run_doctor(directory: Path, url: str, trusted: Path | None = None) -> dict[str, list[Finding]]:
+def _run_doctor(directory: Path, url: str, trusted: Path | None = None) -> dict[str, list[CheckResult]]:
     """Point every source at `url`, and return the warnings and failures by source."""
     ca = f'ca_file = "{trusted}"' if trusted else ""
     kubeconfig = {
@@ -158,7 +158,7 @@ writer = "{url}"
 """,
         encoding="utf-8",
     )
-    findings: dict[str, list[Finding]] = {}
+    findings: dict[str, list[CheckResult]] = {}
     for item in check_runner.run_checks(config.load_settings(file), datetime.now(UTC)):
         assert "s3cret" not in f"{item.said}{item.fix}"
         if item.verdict != "ok" and item.source not in ("store", "learning"):

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from colocation_advisor.doctor import check_runner, endpoint_checks
-from colocation_advisor.doctor.finding import Finding
+from colocation_advisor.doctor.check_result import CheckResult
 from jobs.config import ReplicaSettings, Settings, load_settings
 from jobs.runtime import digest_headers
 from pipeline.errors import BadInput
@@ -16,7 +16,7 @@ from tests.support.certificate import make_certificate
 from tests.support.http_server import ReceivedRequest, Reply, serve_http
 
 
-def check_writer(settings: Settings) -> list[Finding]:
+def check_writer(settings: Settings) -> list[CheckResult]:
     return list(endpoint_checks.check_writer(settings.replica))
 
 
@@ -118,7 +118,7 @@ def test_replica_is_not_advised_to_collect(tmp_path: Path, token_file: Path, mon
     monkeypatch.chdir(tmp_path)
     with serve_http(writer) as url:
         settings = Settings(replica=ReplicaSettings(writer=url, token_file=token_file))
-        finding: list[Finding] = list(check_runner.run_checks(settings, NOW))
+        finding: list[CheckResult] = list(check_runner.run_checks(settings, NOW))
     of_store = [item for item in finding if item.source == "store"]
     assert [(item.check, item.fix) for item in of_store] == [("snapshot", "see the writer below")]
     assert ("writer", "ok") in {(item.source, item.verdict) for item in finding}

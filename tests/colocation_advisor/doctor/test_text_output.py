@@ -2,16 +2,16 @@
 
 import pytest
 
-from colocation_advisor.doctor.finding import Finding
+from colocation_advisor.doctor.check_result import CheckResult
 from colocation_advisor.doctor.text_output import render_findings
 
 
 def test_failures_come_first_and_lines_fit_100_columns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "200")
     findings = [
-        Finding("east", "kubernetes", "reach", "ok", "version 1.34"),
-        Finding("east", "learn", "verdict", "warning", "Can learn: a. Cannot learn: b.", "start it"),
-        Finding("west", "prometheus", "reach", "failed", "refused " * 30, "check the address"),
+        CheckResult("east", "kubernetes", "reach", "ok", "version 1.34"),
+        CheckResult("east", "learn", "verdict", "warning", "Can learn: a. Cannot learn: b.", "start it"),
+        CheckResult("west", "prometheus", "reach", "failed", "refused " * 30, "check the address"),
     ]
     lines = render_findings(findings).splitlines()
     assert lines[0].startswith("failed   prometheus reach (cluster west): refused")

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from colocation_advisor.doctor.finding import Finding, Verdict
+from colocation_advisor.doctor.check_result import CheckResult, Verdict
 from colocation_advisor.doctor.learnability import give_verdicts
 from jobs.config import Settings
 
@@ -20,5 +20,5 @@ def test_unreachable_openwhisk_differs_from_an_empty_one(
     settings = Settings.model_validate(
         {"store": {"path": tmp_path / "store.duckdb"}, "clusters": [{"name": "east", "openwhisk": openwhisk}]}
     )
-    [verdict] = give_verdicts(settings, [Finding("east", "openwhisk", check, result, "")])
+    [verdict] = give_verdicts(settings, [CheckResult("east", "openwhisk", check, result, "")])
     assert f"OpenWhisk {cause}" in verdict.said

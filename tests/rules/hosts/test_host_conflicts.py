@@ -186,7 +186,7 @@ def test_timeout_is_reported_as_undecided():
     from datetime import timedelta
 
     from jobs.streams.hosts.cp_sat_solver import make_solver
-    from rules.hosts.node_bitsets import Cluster
+    from rules.hosts.node_bitsets import JobNodes
     from rules.hosts.plan import Rejection, plan_job
 
     ring = [f'hostExlocation("t{at}"), hostExlocation("t{(at + 1) % 5}")' for at in range(5)]
@@ -194,7 +194,7 @@ def test_timeout_is_reported_as_undecided():
     clock = iter([0.0, 10.0])
     result = plan_job(
         stream_job,
-        Cluster(hosts("n1", "n2"), (), "ex", "default"),
+        JobNodes(hosts("n1", "n2"), (), "ex", "default"),
         make_solver(timedelta(seconds=1), lambda: next(clock)),
     )
     assert isinstance(result, Rejection)

@@ -5,7 +5,7 @@ import pytest
 from pipeline.errors import BadInput
 from rules.hosts import spl_clauses, spl_program
 from rules.hosts.job_parser import parse_job
-from rules.hosts.model import Host, Placement, Pool
+from rules.hosts.model import Host, OperatorPlacement, Pool
 
 
 def placement(text):
@@ -23,7 +23,7 @@ def placement(text):
     ],
 )
 def test_the_variants_of_host(text, expected):
-    assert placement(text) == Placement(hosts=(expected,))
+    assert placement(text) == OperatorPlacement(hosts=(expected,))
 
 
 def test_every_clause_at_once_over_several_lines_with_comments():
@@ -31,7 +31,7 @@ def test_every_clause_at_once_over_several_lines_with_comments():
         /* and
            more */ hostIsolation, partitionColocation("c"), partitionExlocation("d"),
         partitionIsolation, hostColocation("\\"quoted\\""), hostColocation("a");"""
-    assert placement(text) == Placement(
+    assert placement(text) == OperatorPlacement(
         colocations=("a", '"quoted"'),
         exlocations=("b",),
         isolated=True,
@@ -39,7 +39,7 @@ def test_every_clause_at_once_over_several_lines_with_comments():
         partition_exlocations=("d",),
         partition_isolated=True,
     )
-    assert placement("") == Placement()
+    assert placement("") == OperatorPlacement()
 
 
 TAGS = ("ib", "blue")
@@ -135,9 +135,9 @@ def test_a_whole_program():
     operators, pools = spl_program.parse_program(SIX, "here")
     assert [operator.name for operator in operators] == ["Source", "Split", "Sink"]
     source, split, sink = (operator.placement for operator in operators)
-    assert source == Placement(hosts=(Host(pool="P2", index=3),), colocations=("a",))
-    assert split == Placement()
-    assert sink == Placement(isolated=True)
+    assert source == OperatorPlacement(hosts=(Host(pool="P2", index=3),), colocations=("a",))
+    assert split == OperatorPlacement()
+    assert sink == OperatorPlacement(isolated=True)
     assert list(pools) == ["P1", "P2", "P4", "P5", "P3", "P6"]
     assert [(pool.size, pool.tags, pool.exclusive) for pool in pools.values()] == [
         (10, TAGS, False), (10, TAGS, True), (10, (), False), (10, (), True), (None, TAGS, False), (None, (), False),
@@ -164,7 +164,7 @@ def test_composites_are_expanded_and_members_inherit_their_placement():
     operators, _ = spl_program.parse_program(NESTED, "here")
     by_name = {operator.name: operator.placement for operator in operators}
     assert list(by_name) == ["Source", "Comp.Out", "Comp.Log", "Comp2.Out", "Comp2.Log"]
-    assert by_name["Comp.Out"] == Placement(
+    assert by_name["Comp.Out"] == OperatorPlacement(
         hosts=(Host(name="n1"),), colocations=("inner",), exlocations=("x",), partition_colocations=("p",)
     )
     assert by_name["Comp.Log"].hosts == (Host(name="n2"),), "the innermost host wins"

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from colocation_advisor.report.blocks import Patch, Risk, Table
+from colocation_advisor.report.blocks import Patch, RiskItem, Table
 from colocation_advisor.report.plan_outline import outline_action_page
 from rules.remedies import plan
 from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, workload
@@ -28,7 +28,7 @@ def test_a_page_says_that_a_request_is_a_weight_and_has_the_risk_above_the_comma
     [action] = plan.add_plan(build_findings(), cluster).plan
     blocks = outline_action_page(action, {}, 1.0)[0].blocks
     assert "also a weight" in blocks[0].text
-    [risk] = [block for block in blocks if isinstance(block, Risk)]
+    [risk] = [block for block in blocks if isinstance(block, RiskItem)]
     assert "will stall" in risk.text
     assert blocks.index(risk) < [type(block) for block in blocks].index(Patch)
 

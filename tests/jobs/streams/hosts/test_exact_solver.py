@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobs.streams.hosts.cp_sat_solver import make_solver
-from rules.hosts.assignment_search import Problem
+from rules.hosts.assignment_search import ConstraintProblem
 from rules.hosts.node_bitsets import iter_nodes
 
 TIME_LIMIT = timedelta(seconds=30)
@@ -36,7 +36,9 @@ groups = st.lists(numbers, min_size=2, max_size=4, unique=True).map(tuple)
     st.lists(st.tuples(numbers, numbers), max_size=3),
 )
 def test_finds_an_optimal_solution_whenever_one_exists(domains, different, equal, one_of, wanted):
-    problem = Problem(tuple(domains), tuple(different), tuple(equal), tuple(one_of), tuple(dict(wanted).items()))
+    problem = ConstraintProblem(
+        tuple(domains), tuple(different), tuple(equal), tuple(one_of), tuple(dict(wanted).items())
+    )
     solutions = [node for node in product(*(list(iter_nodes(nodes)) for nodes in domains)) if meets(problem, node)]
     answer = make_solver(TIME_LIMIT)(problem)
     if not solutions:
@@ -49,9 +51,11 @@ def test_finds_an_optimal_solution_whenever_one_exists(domains, different, equal
 
 def test_timeout_is_undecided():
     clock = iter([0.0, 5.0])
-    assert make_solver(timedelta(seconds=1), lambda: next(clock))(Problem((1,), (), (), (), ())) == "undecided"
+    assert (
+        make_solver(timedelta(seconds=1), lambda: next(clock))(ConstraintProblem((1,), (), (), (), ())) == "undecided"
+    )
 
 
 def test_solver_is_deterministic():
-    problem = Problem(tuple([2**30 - 1] * 20), (tuple(range(20)),), (), (), ())
+    problem = ConstraintProblem(tuple([2**30 - 1] * 20), (tuple(range(20)),), (), (), ())
     assert make_solver(TIME_LIMIT)(problem) == make_solver(TIME_LIMIT)(problem)

@@ -8,7 +8,7 @@ Verdict = Literal["ok", "warning", "failed"]
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class CheckResult:
     """Result of one check.
 
     `said` describes what was observed, and `fix` how to resolve a warning or failure. `snippet` is the YAML for that.
