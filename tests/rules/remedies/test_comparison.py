@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from colocation_advisor.report.blocks import Patch, RiskItem, Table
+from colocation_advisor.report.blocks import Item, Patch, RiskItem, Table
 from colocation_advisor.report.plan_outline import outline_action_page
 from rules.remedies import plan
 from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, workload
@@ -16,10 +16,11 @@ def test_the_range_follows_the_interval() -> None:
     findings = findings.with_causes([replace(findings.findings[0], low=0.5, high=1.2)])
     cluster = build_cluster({"n1": "4", "n2": "4"}, workload(WEB, ["n1"]), workload(CRON, ["n1"]))
     [action] = plan.add_plan(findings, cluster).plan
-    [table] = [block for block in outline_action_page(action, {}, 1.0)[0].blocks if isinstance(block, Table)]
-    chosen = table.rows[0]
-    assert chosen[1:5] == ("100 % (8.3 min to 20 min a day)", "0", "0", "1")  # 500 to 1,200 s
-    assert chosen[-1] == "Not known"
+    [[table]] = [each.blocks for each in outline_action_page(action, {}, 1.0) if each.title == "Compared options"]
+    assert isinstance(table, Table)
+    chosen = dict(zip(table.headers, table.rows[0], strict=True))
+    assert (chosen["Gain"], chosen["#Restarts"]) == ("100 % (8.3 min to 20 min a day)", "1")  # 500 to 1,200 s
+    assert "#Nodes you add" not in chosen
 
 
 @pytest.mark.slow
@@ -27,7 +28,7 @@ def test_a_page_says_that_a_request_is_a_weight_and_has_the_risk_above_the_comma
     cluster = build_cluster({"n1": "1200m"}, workload(WEB, ["n1"]), workload(HOG, ["n1"]))
     [action] = plan.add_plan(build_findings(), cluster).plan
     blocks = outline_action_page(action, {}, 1.0)[0].blocks
-    assert "also a weight" in blocks[0].text
+    assert any("also a weight" in block.text for block in blocks if isinstance(block, Item))
     [risk] = [block for block in blocks if isinstance(block, RiskItem)]
     assert "will stall" in risk.text
     assert blocks.index(risk) < [type(block) for block in blocks].index(Patch)
