@@ -432,6 +432,8 @@ def aggressor_gains_no_cpu(change: Transition) -> None:
     if not change.cpu or change.added_cores < 0:
         return
     slowdowns = [each for each in change.state.list_caused_by(change.workload) if each.kind is ResourceKind.COMPUTE]
+    if change.changes_limit:  # A service that only adds its share to a busy cluster must not stay throttled for it.
+        slowdowns = [each for each in slowdowns if not each.is_in_crowd]
     if all(finding.victim == change.workload for finding in slowdowns):
         return
     today = change.cluster

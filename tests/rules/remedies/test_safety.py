@@ -244,6 +244,11 @@ def is_safe(transition: Transition) -> bool:
         return False
 
 
+def test_a_member_of_the_crowd_may_get_a_higher_limit() -> None:
+    crowd = FINDINGS.with_causes([replace(each, is_in_crowd=True) for each in FINDINGS.findings])
+    safety.aggressor_gains_no_cpu(change(HOG, EXPENDABLE, findings=crowd, cpu={"app": Amounts(0.1, 2)}))
+
+
 def test_every_rule_has_cases() -> None:
     assert set(UNSAFE) == set(safety.SAFETY_RULES)
 
