@@ -13,6 +13,7 @@ from rules.remedies.state import join_names
 from rules.remedies.transition import Transition
 
 _NOT_SET: Final = "none"
+_UNKNOWN: Final = "unknown"
 
 
 def list_edits(transition: Transition, summary: str) -> list[Edit]:
@@ -43,7 +44,12 @@ def _describe_placement(transition: Transition, summary: str) -> Edit:
         new = summary
     if read_mapping(transition.old_spec, "affinity", key):
         return Edit(transition.workload, field, "other terms", f"also {new}")
-    return Edit(transition.workload, field, _NOT_SET, new)
+    return Edit(transition.workload, field, _describe_absence(transition), new)
+
+
+def _describe_absence(transition: Transition) -> str:
+    """Without its manifest, a workload may have a setting that the metrics do not show."""
+    return _NOT_SET if transition.cluster.has_manifest(transition.workload) else _UNKNOWN
 
 
 def _compare_resources(transition: Transition, old: Json, new: Json, scope: str) -> Iterator[Edit]:
@@ -54,8 +60,8 @@ def _compare_resources(transition: Transition, old: Json, new: Json, scope: str)
     after = read_amounts(new, resource)
     for field, old_amount, new_amount in zip(before._fields, before, after, strict=True):
         if old_amount != new_amount:
-            values = (format_amount(resource, old_amount), format_amount(resource, new_amount))
-            yield Edit(transition.workload, f"{label} {field}{scope}", *values)
+            old_value = format_amount(resource, old_amount) if old_amount else _describe_absence(transition)
+            yield Edit(transition.workload, f"{label} {field}{scope}", old_value, format_amount(resource, new_amount))
 
 
 def format_amount(resource: str, amount: float) -> str:
