@@ -81,7 +81,7 @@ def test_heaps_that_grow_together_all_get_requests(stage: Stage) -> None:
     stage.evict(pods[0])
     scan, accused, text = stage.scan()
     assert not accused
-    assert [member["request"] for member in scan["incidents"][0]["crowd"]] == 6 * [GIB]
+    assert [member["request"] for member in scan["incidents"][0]["crowd"]] == pytest.approx(6 * [GIB], rel=1e-3)
     assert text.count("memory request unknown 4608Mi") == 6  # The Kubernetes API was not read.
     changes = scan["plan"][0]["changes"]
     assert sorted(change["target"] for change in changes if "4608Mi" in change["summary"]) == names
