@@ -18,6 +18,7 @@ from scipy import ndimage, sparse
 from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import to_floats, to_frame
 from featurestore.incidents.history.claims import ClaimedTime
+from featurestore.incidents.steps import divide
 from featurestore.loss.traffic import MIN_SLOWDOWN, Clock, Traffic, find_usual, group_rows
 from featurestore.numeric.coincidence import MIN_AGREEMENT, coincides, measure_agreement
 from featurestore.records.findings import identify_slow_callee
@@ -27,12 +28,16 @@ from pipeline.workload_names import WorkloadName
 
 #: A caller can measure this multiple of the delay that its callee measures, because requests also queue in front.
 _QUEUEING: Final = 2.0
+#: Above this share of time, the noise of a callee's pressure is as large as the time that is left to it.
+_MAX_USUAL_WAIT: Final = 0.75
 #: No request waits for calls that usually take this many times as long as it, both one by one and in total.
 _LONG_POLL: Final = 1.5
 #: A rise is clear if it exceeds this many standard errors, assuming that the standard deviation of a call's duration
 #: is the second multiple of its mean. That allows for the long tails of queries.
 _CLEAR_Z: Final = 4.0
 _MAX_VARIATION: Final = 3.0
+#: Starvation does not explain slow calls if the caller was as starved, without slow calls, for this many minutes.
+_MIN_COUNTEREXAMPLES: Final = 5
 #: The windows of a caller are no evidence about its neighbours while it waits for a callee.
 _WAITING_FOR_CALLEE: Final = Claim.REQUEST_TIME | Claim.EXPLAINED | Claim.NO_EVIDENCE
 
@@ -134,7 +139,12 @@ class Callee:
     def measure_loss(self, times: "CallTimes") -> Floats:
         """Return the request time that each origin can have cost one caller, by its share of the requests."""
         share = np.where(times.count > 0, times.count / np.maximum(self._requests, 1e-9), 1.0).clip(max=1.0)
-        stalled_s = self._waits_s.toarray() * self._traffic.scale_waiting(times.duration_s, share)
+        waits_s = self._waits_s.toarray()
+        traffic = self._traffic
+        # A pod that usually waits for 60 % of the time runs half as fast if it waits for 80 %.
+        usual_wait_s = traffic.sum(traffic.read("cpu_pressure") * traffic.read("seconds")) - waits_s.sum(axis=0)
+        usual_share = np.nan_to_num(divide(usual_wait_s, traffic.pod_s)).clip(0.0, _MAX_USUAL_WAIT)
+        stalled_s = waits_s * traffic.scale_waiting(times.duration_s / (1 - usual_share), share)
         return np.asarray(np.maximum(self._delays_s.toarray() * share, stalled_s))
 
     def explain(self, rise_s: Floats, times: "CallTimes") -> dict[Origin, Floats]:
@@ -167,6 +177,7 @@ class CallTimes:
         rise_s: The rise, as far as the caller's requests waited for it.
         is_evidence: Whether the rise shows by itself that the callee was slow. It must exceed the noise, affect
             most replicas of the caller, and not come from the caller's own lack of CPU, which slows its timers too.
+        is_independent: Whether the caller lacked CPU, but its calls were fast at other times of an equal lack.
 
     Args:
         rows: The rows of `pipeline.schemas.CALLS`.
@@ -180,6 +191,7 @@ class CallTimes:
         self.duration_s = clock.sum(clock.spread_windows(rows), to_floats(rows["duration_s"])) * (self.count > 0)
         self.rise_s = np.zeros(clock.count)
         self.is_evidence = np.zeros(clock.count, bool)
+        self.is_independent = np.zeros(clock.count, bool)
         if not self.duration_s.any():
             return
         is_calm = (caller.latency_s <= (1 + IMPACT.own_cause) * usual_s) & (self.count > 0)
@@ -201,8 +213,26 @@ class CallTimes:
         self.rise_s = rise_s * (2 * sum_runs(followed_s) >= sum_runs(expected_s))
         error_s = _MAX_VARIATION * np.sqrt(sum_runs(self.count * usual_call_s**2))
         is_clear = sum_runs(self.rise_s) > _CLEAR_Z * error_s
-        is_starved = 2 * _QUEUEING * caller.stalled_s >= self.rise_s
-        self.is_evidence = is_clear & ~is_starved & caller.flag_most_slow(usual_s)
+        is_candidate = is_clear & caller.flag_most_slow(usual_s)
+        stalled_s = caller.added_wait_s * caller.scale_waiting(caller.latency_s)
+        is_starved = 2 * _QUEUEING * stalled_s >= self.rise_s
+        self.is_independent = self._flag_independent(caller, usual_call_s, is_candidate & (stalled_s > 0))
+        self.is_evidence = is_candidate & (self.is_independent | ~is_starved)
+
+    def _flag_independent(self, caller: Traffic, usual_call_s: Floats, is_examined: Mask) -> Mask:
+        """Compare some minutes with those in which the caller was at least as starved.
+
+        Pressure saturates, so a minute is comparable only if the requests also took as long outside the calls.
+        """
+        wait_share = divide(caller.added_wait_s, caller.pod_s)
+        outside_s = divide(caller.latency_s - self.duration_s, caller.requests)
+        delay_s = divide(self.duration_s, self.count) - usual_call_s
+        is_independent = np.zeros(caller.clock.count, bool)
+        for minute in np.flatnonzero(is_examined):
+            is_comparable = (wait_share >= wait_share[minute]) & (outside_s >= outside_s[minute])
+            has_fast_calls = 2 * _QUEUEING * delay_s < delay_s[minute]
+            is_independent[minute] = np.sum(is_comparable & has_fast_calls) >= _MIN_COUNTEREXAMPLES
+        return is_independent
 
 
 class Inheritance(NamedTuple):
@@ -211,10 +241,12 @@ class Inheritance(NamedTuple):
     Attributes:
         delays: The most that each origin can have added.
         in_calls_s: All time that it waited for slow calls, even if their origin is unknown.
+        independent_s: The part of that time for which `CallTimes.is_independent` holds.
     """
 
     delays: dict[Origin, Floats]
     in_calls_s: Floats
+    independent_s: Floats
 
 
 def follow_calls(
@@ -237,11 +269,13 @@ def follow_calls(
     """
     delays = {}
     in_calls_s = np.zeros(caller.clock.count)
+    independent_s = np.zeros(caller.clock.count)
     for call, rows in calls.items():
         times = CallTimes(rows, caller, usual_s)
         callee = callees.get(call.callee)
         parts = {}
         in_calls_s += times.rise_s
+        independent_s += times.rise_s * times.is_independent
         if times.rise_s.any():
             parts = _divide_rise(call, times, callee, is_foreign=_is_foreign(name, call))
         elif callee and call.is_confirmed and not times.duration_s.any():
@@ -249,7 +283,7 @@ def follow_calls(
         for origin, delay_s in parts.items():
             if delay_s.any():
                 delays[origin._replace(calls=(call, *origin.calls))] = delay_s
-    return Inheritance(delays, in_calls_s)
+    return Inheritance(delays, in_calls_s, independent_s)
 
 
 def _is_foreign(caller: str, call: Call) -> bool:

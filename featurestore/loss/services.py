@@ -143,6 +143,10 @@ class _Workload:
         self._loss = loss
         self._loss_shares = MinuteIndex(loss).spread()
         self._is_known_cause = ~self._flag_rows("cause", Cause.UNEXPLAINED)
+        #: The delay that incidents and fits have given to known causes.
+        self._claimed_s = self._sum_loss("request_s", self._is_known_cause)
+        #: The same without the time in calls that were slow for another reason.
+        self._of_others_s = self._claimed_s
         self._usual_s = np.zeros(self._clock.count)
         self._delays: dict[Cause, Floats] = {}
         self._inherited: dict[Origin, Floats] = {}
@@ -157,17 +161,16 @@ class _Workload:
         callees: Mapping[str, Callee],
     ) -> None:
         """Find the usual latency, and the part of each cause in the delay that the other sources have left."""
-        of_others_s = self._sum_loss("request_s", self._is_known_cause)
-        self._delays[Cause.ROLLOUT] = self._measure_rollouts(revisions, of_others_s)
+        self._delays[Cause.ROLLOUT] = self._measure_rollouts(revisions)
         untraced_s = np.zeros(self._clock.count)
-        self._update_usual(of_others_s)
+        self._update_usual()
         if not self._requests.any():
             return
         for _ in range(_ROUNDS if calls else 0):
-            untraced_s = self._inherit(of_others_s, revisions, calls, callees)
-            self._update_usual(of_others_s)
+            untraced_s = self._inherit(revisions, calls, callees)
+            self._update_usual()
         usual_s = self._usual_s
-        explained_s = self._sum_explained(of_others_s)
+        explained_s = self._sum_explained()
         left_s = np.maximum(self._latency_s - usual_s - explained_s, 0.0)
 
         limits = {} if is_related_busy is None else {Cause.SHARED_CAUSE: left_s * is_related_busy}
@@ -186,28 +189,29 @@ class _Workload:
         is_clear = (own_s >= MIN_SLOWDOWN * usual_s) & self._flag_further(own_s, explained_s + untraced_s)
         self._unknown_s = own_s * is_clear
 
-    def _sum_explained(self, of_others_s: Floats) -> Floats:
-        return sum(self._inherited.values(), of_others_s + self._delays[Cause.ROLLOUT])
+    def _sum_explained(self) -> Floats:
+        return sum(self._inherited.values(), self._of_others_s + self._delays[Cause.ROLLOUT])
 
-    def _update_usual(self, of_others_s: Floats) -> None:
-        undisturbed_s = self._latency_s - self._sum_explained(of_others_s)
+    def _update_usual(self) -> None:
+        undisturbed_s = self._latency_s - self._sum_explained()
         undisturbed_s = np.maximum(undisturbed_s, (1 - _MAX_EXPLAINED) * self._latency_s)
         self._usual_s = self._requests * find_usual(undisturbed_s, self._requests)
 
     def _inherit(
-        self,
-        of_others_s: Floats,
-        revisions: Sequence[SlowRevision],
-        calls: Mapping[Call, pa.Table],
-        callees: Mapping[str, Callee],
+        self, revisions: Sequence[SlowRevision], calls: Mapping[Call, pa.Table], callees: Mapping[str, Callee]
     ) -> Floats:
         """Set the inherited delay and that of rollouts. Return the further time that was spent in slow calls."""
         excess_s = self._latency_s - self._usual_s
-        left_s = np.maximum(excess_s - of_others_s, 0.0)
-        offers, in_calls_s = follow_calls(self._name, self._traffic, self._usual_s, left_s, calls, callees)
+        left_s = np.maximum(excess_s - self._claimed_s, 0.0)
+        offers, in_calls_s, independent_s = follow_calls(
+            self._name, self._traffic, self._usual_s, left_s, calls, callees
+        )
+        outside_calls_s = np.where(independent_s > 0, np.maximum(excess_s - independent_s, 0.0), np.inf)
+        self._of_others_s = np.minimum(self._claimed_s, outside_calls_s)
+        left_s = np.maximum(excess_s - self._of_others_s, 0.0)
         self._inherited = _limit_delays({origin: each for origin, each in offers.items() if origin.is_known}, left_s)
-        self._delays[Cause.ROLLOUT] = self._measure_rollouts(revisions, sum(self._inherited.values(), of_others_s))
-        explained_s = self._sum_explained(of_others_s)
+        self._delays[Cause.ROLLOUT] = self._measure_rollouts(revisions)
+        explained_s = self._sum_explained()
         left_s = np.maximum(excess_s - explained_s, 0.0)
         others = {origin: each for origin, each in offers.items() if not origin.is_known}
         others = _limit_delays(others, left_s * self._flag_further(left_s, explained_s))
@@ -239,8 +243,9 @@ class _Workload:
             if cause not in _NO_KNOWN_REASON:
                 delays[Origin(Subject(cause, self._name).id)] = delay_s
         waits = {}
+        share = self._of_others_s / np.where(self._claimed_s > 0, self._claimed_s, np.inf)
         for origin, is_selected in self._group_findings().items():
-            delays[origin] = self._sum_loss("request_s", is_selected)
+            delays[origin] = share * self._sum_loss("request_s", is_selected)
             waits[origin] = self._sum_loss("wait_s", is_selected) + self._estimate_downtime(is_selected)
         return Callee(self._traffic, calls, delays, waits)
 
@@ -287,8 +292,9 @@ class _Workload:
     def _flag_rows(self, column: str, value: str) -> Mask:
         return np.asarray(pc.is_in(self._loss[column], pa.array([str(value)])).to_numpy(), bool)
 
-    def _measure_rollouts(self, revisions: Sequence[SlowRevision], explained_s: Floats) -> Floats:
+    def _measure_rollouts(self, revisions: Sequence[SlowRevision]) -> Floats:
         """Return the delay of the slow revisions, as far as the other causes leave it."""
+        explained_s = sum(self._inherited.values(), self._of_others_s)
         delay_s = np.zeros(self._clock.count)
         for revision in revisions:
             rows = measure_revision(self._traffic.windows, revision)

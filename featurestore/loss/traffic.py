@@ -154,11 +154,10 @@ class Traffic:
         return self.sum(requests * is_slow) > _MOST * self.requests
 
     @cached_property
-    def stalled_s(self) -> Floats:
-        """The most request time that an unusual lack of CPU on its own nodes can explain."""
+    def added_wait_s(self) -> Floats:
+        """The most time that its pods can have waited for a CPU, beyond the usual waiting."""
         pressure = self.read("cpu_pressure")
         is_full = np.isnan(pressure) & (self.read("node_busy_ratio") >= _FULL_NODE)
         share = np.fmax(np.fmax(pressure, self.read("throttled_ratio")), is_full)
         wait_s = self.sum(self.read("seconds") * np.clip(share, 0.0, MAX_RATIO))
-        added_s = np.maximum(wait_s - self.pod_s * find_usual(wait_s, self.pod_s), 0.0)
-        return np.asarray(added_s * self.scale_waiting(self.latency_s))
+        return np.asarray(np.maximum(wait_s - self.pod_s * find_usual(wait_s, self.pod_s), 0.0))

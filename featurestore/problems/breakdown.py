@@ -311,12 +311,20 @@ def _cut_loss(loss: pa.Table, incidents: Sequence[Incident], latency: RangeLaten
         return rows
     # The totals of a cause's rows have been cut by the times of its loss, and not by those of the requests.
     rows.loc[rows["cause"] != Remainder.TRAFFIC, ["requests", "latency_s", "pod_s"]] = None
+    # An incident has measured all the delay of its victims, including their time in slow calls.
+    inherited_s = rows.loc[rows["cause"] == Cause.DEPENDENCY, "request_s"].sum()
+    if inherited_s and latency.is_slower:
+        _limit_delay(rows, rows["source"] == incident_loss.SOURCE, latency.excess_s - inherited_s)
     # Loss whose minutes are not known can explain only delay that the range really had.
     is_coarse = _flag_coarse(rows, latency.measured)
-    if is_coarse.any():
-        left_s = latency.excess_s - rows.loc[~is_coarse, "request_s"].sum()
-        rows.loc[is_coarse, "request_s"] *= min(max(left_s, 0.0) / rows.loc[is_coarse, "request_s"].sum(), 1.0)
+    _limit_delay(rows, is_coarse, latency.excess_s - rows.loc[~is_coarse, "request_s"].sum())
     return rows
+
+
+def _limit_delay(rows: pd.DataFrame, is_selected: "pd.Series[bool]", limit_s: float) -> None:
+    """Reduce the delay of some rows in place, so that its sum is at most a limit."""
+    if total_s := rows.loc[is_selected, "request_s"].sum():
+        rows.loc[is_selected, "request_s"] *= min(max(limit_s, 0.0) / total_s, 1.0)
 
 
 def _flag_coarse(rows: pd.DataFrame, period: Period) -> "pd.Series[bool]":

@@ -123,15 +123,15 @@ class _Causes:
         if not periods or finding.is_withdrawn:
             return ""
         slow = to_periods(periods)
-        if finding.cause is not Cause.OWN_LOAD and not finding.resource:
-            during = self._find_shortage(slow)
-            return during if during or finding.cause is Cause.UNKNOWN else self.find_coinciding(slow)
         for problem, shortages in self._shortages.items():
             if happens_only_during(
                 slow, _to_periods(each for each in shortages.values() if _can_explain(each, finding))
             ):
                 return problem
-        return ""
+        if finding.cause is Cause.OWN_LOAD or finding.resource:
+            return ""
+        during = self._find_shortage(slow)
+        return during if during or finding.cause is Cause.UNKNOWN else self.find_coinciding(slow)
 
     def _find_shortage(self, slow: Floats) -> str:
         """A shortage can do its harm in a part of its time, so it may be longer than the slow periods."""
@@ -158,7 +158,7 @@ def find_coinciding_problem(findings: Findings, periods: _Periods) -> Problem | 
 
 
 def _can_explain(shortage: Incident, finding: Finding) -> bool:
-    if finding.cause is Cause.OWN_LOAD:
+    if finding.cause is Cause.OWN_LOAD or not finding.resource:
         # A culprit's load is what filled the node, so its own slowdown is the same problem.
         return any(culprit.workload == finding.victim for culprit in shortage.culprits)
     return (shortage.node, shortage.resource) == (finding.subject.node, finding.resource)

@@ -55,13 +55,13 @@ def cut(whole: NodeTimeline, first: int, stop: int) -> NodeTimeline:
     )
 
 
-def search(node: SketchedNode, hours: int) -> list[Incident]:
-    """Search each hour twice, with ten minutes of overlap and two hours of context."""
+def search(node: SketchedNode, hours: int, interval: int = HOUR) -> list[Incident]:
+    """Search each interval of steps twice, with ten minutes of overlap and two hours of context."""
     incidents: list[Incident] = []
-    for hour in sorted(2 * list(range(1, hours))):
-        first = hour * HOUR - 20
+    for start in sorted(2 * list(range(HOUR, hours * HOUR, interval))):
+        first = start - 20
         since = datetime.fromtimestamp(START + 30 * first, UTC)
-        timeline = cut(node.build(), max(first - 2 * HOUR, 0), (hour + 1) * HOUR)
+        timeline = cut(node.build(), max(first - 2 * HOUR, 0), start + interval)
         begun = [each for each in incidents if each.start < since]
         found = continue_incidents(begun, find_incidents(timeline), timeline)
         incidents = update_occurrences(incidents, found, since)
@@ -176,3 +176,20 @@ def test_a_hog_that_takes_over_from_another_gets_its_own_incident(remaining_core
     assert [culprit.workload for each in incidents for culprit in each.culprits] == [HOG, "b/deployment/next"]
     hours = [(time.timestamp() - START) / 3600 for each in incidents for time in (each.start, each.last_seen)]
     assert hours == pytest.approx([0, 3, 3, 6], abs=0.05)
+
+
+@pytest.mark.parametrize("interval", [2 * HOUR, 10])
+def test_a_hog_is_the_culprit_of_its_part_of_a_longer_shortage(interval: int) -> None:
+    """Six workloads fill the node from minute 65 to 170. The hog takes 3 cores of it from minute 92 to 122."""
+    node = SketchedNode(n_steps=3 * HOUR)
+    node.add(WEB)[P.CPU_WAIT][130:340] = 0.4
+    for number in range(6):
+        usage = node.add(f"c/deployment/crowd{number}", is_service=False)[P.CPU]
+        usage[:] = 0.7
+        usage[130:340] = 1.27
+        usage[184:244] = 0.77
+    node.add(HOG, is_service=False)[P.CPU][184:244] += 3
+    incidents = search(node, 3, interval)
+    assert [[culprit.workload for culprit in each.culprits] for each in incidents] == [[], [HOG], []]
+    minutes = [(time.timestamp() - START) / 60 for each in incidents for time in (each.start, each.last_seen)]
+    assert minutes == pytest.approx([65, 92, 92, 122, 122, 170], abs=0.5)

@@ -174,3 +174,26 @@ def test_a_forged_caller_does_not_change_what_the_true_callers_inherit() -> None
     forged = call("evil/deployment/forger", API, 1, 1000).assign(is_confirmed=False)
     rows = inherit(pods, [call(FRONT, API, step(21, 61)), forged], {"victim": API, "request_s": 720.0})
     assert rows["request_s"].to_dict() == pytest.approx({FRONT: 0.04 * REQUESTS})
+
+
+@pytest.mark.parametrize(("earlier_ms", "inherited_ms"), [(10, 60), (70, 0)])
+def test_starvation_explains_slow_calls_unless_they_were_fast_in_an_equal_one(earlier_ms, inherited_ms) -> None:
+    """The caller is starved twice, and then needs 20 ms more outside its calls. An incident has all of the delay."""
+    starved = [*range(60, 90), *SPELL]
+    each_ms = step(0, 60) + step(10, earlier_ms, range(60, 90))
+    api = pod(API, step(10, 30, starved) + each_ms, cpu_pressure=step(0.01, 0.6, starved))
+    pods = [pod(FRONT, step(15, 35, starved) + each_ms), api, pod(DATABASE)]
+    calls = [call(FRONT, API, step(10, 30, starved) + each_ms), call(API, DATABASE, each_ms)]
+    rows = inherit(pods, calls, {"victim": API, "request_s": 0.08 * REQUESTS})
+    of_front = rows[rows["hour"] == START + 3 * HOUR].loc[[FRONT]].set_index("origin")["request_s"] / REQUESTS * 1000
+    assert of_front.get(identify_slow_callee(DATABASE).id, 0) == pytest.approx(inherited_ms)
+    assert of_front[Subject(Cause.NEIGHBOUR, API, HOG).id] == pytest.approx(80 - inherited_ms)
+
+
+def test_a_database_that_always_waits_passes_all_of_a_further_shortage_on() -> None:
+    """It runs for 40 % of the time, and then for 16 %, so its calls take 2.5 times as long."""
+    pods = [pod(API, step(20, 35)), pod(DATABASE, cpu_pressure=step(0.6, 0.84))]
+    rows = inherit(pods, [call(API, DATABASE, step(10, 25))], {"victim": DATABASE, "wait_s": 0.24 * 1800})
+    assert rows.set_index("origin")["request_s"].to_dict() == pytest.approx(
+        {Subject(Cause.NEIGHBOUR, DATABASE, HOG).id: 0.015 * REQUESTS}
+    )
