@@ -45,10 +45,10 @@ class EstimatorOptions:
         common_sd: Standard deviation of an error that all slowdowns of one victim share.
         blocks: Number of time blocks for cluster-robust errors.
         iterations: Maximum number of IRLS iterations.
-        pooled: Whether the fit will be pooled with those of other slices of time. See `coefficient_estimation`.
+        pooled: Whether the fit will be pooled with those of other slices of time.
         valley_se: Standard errors by which the density between two modes of the duration must fall.
-        tolerance: The iterations stop when every step is below this fraction of its standard error. Coefficients
-            that decide no verdict need less precision; see `regression.irls`.
+        tolerance: The iterations stop when every step is below this fraction of its standard error. It can be large,
+            because `coefficient_estimation` takes another Newton step.
     """
 
     min_rows: int = 20
@@ -69,12 +69,12 @@ class EstimatorOptions:
     iterations: int = 25
     pooled: bool = False
     valley_se: float = 2.5
-    tolerance: float = 0.02
+    tolerance: float = 0.5
 
     def for_pooling(self) -> "EstimatorOptions":
         """Return the options for one of several slices.
 
-        They admit less data, because it adds up over the slices. The solver stops early, as a Newton step follows.
+        They admit less data, because it adds up over the slices. The solver stops earlier.
         """
         return replace(
             self,

@@ -3,10 +3,10 @@
 This covers model-based variances, cluster-robust variances, and separate estimates from two halves of the data.
 
 The model is not linear, so the precision of an estimate depends on its value: one that is too low by chance seems
-more precise. An average of several slices, weighted by precision, would be too low. A fit that will be pooled is
-therefore linearised at a point that depends less on noise, where negative and uncertain slowdowns are zero, and
-reports one Newton step from there. So is a fit on full nodes. Its activations rarely run alone, so the common scale
-of its slowdowns is uncertain, and noise in the point would let the prior shrink that scale.
+more precise. A fit is therefore linearised at a point that depends less on noise, where negative and uncertain
+slowdowns are zero, and reports one Newton step from there. Otherwise an average of several slices, weighted by
+precision, would be too low. The prior also moves most slowdowns to zero, so the linear model must hold there. That
+matters most if many aggressors run together, as timers do, because their noisy estimates then cancel each other.
 
 References:
     Liang and Zeger, Biometrika 73 (1986) 13, for cluster-robust errors. Bickel, J. Am. Statist. Assoc. 70 (1975) 428,
@@ -129,7 +129,7 @@ def _estimate_uncertainty(
         if _rejects_end_correction(marginal, cholesky.solve(score - penalty * coefficients)[q:], dispersion):
             return None
         marginal += result.correction_weight * correction.gram(terms, inlier.astype(np.float64))
-    if is_moved := (options.pooled or problem.has_full_nodes) and _is_stable(result):
+    if is_moved := _is_stable(result):
         point = _shrink(coefficients[q:], np.sqrt(Cholesky(marginal).inverse_diagonal() * dispersion))
         terms = evaluate_slowdowns(problem.exposures, point, correct_exposure=options.stretch)
         coefficients = np.append(coefficients[:q], point)

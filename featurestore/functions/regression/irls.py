@@ -34,9 +34,6 @@ _NULL_SCALE_ROWS = 10.0
 _MIN_CLASS_ROWS = 20
 #: The separate noise levels are estimated once, after this many iterations. Convergence is tested only afterwards.
 _WARM_UP_ITERATIONS = 2
-#: A slowdown needs `EstimatorOptions.tolerance` if it can get a verdict, and exceeds both its standard error and the
-#: minimum effect. For all other coefficients, this tolerance is enough.
-_ROUGH_TOLERANCE = 0.5
 #: Prior precision of a fixed effect.
 _FIXED_PRECISION = 1e-9
 #: Fractions of a step that the line search tries, in order.
@@ -69,7 +66,6 @@ class RegressionProblem:
         cold: Whether each activation was a cold start, shape (n,). Cold starts have their own noise level.
         random_effects: The penalised covariates. All others are fixed effects.
         end_correction: None fits without the correction.
-        has_full_nodes: Whether a full node lengthened some of the activations.
         has_input_size: The activations whose input size is a covariate, which lowers their noise, shape (n,).
     """
 
@@ -79,7 +75,6 @@ class RegressionProblem:
     cold: Mask
     random_effects: Sequence[RandomEffect] = ()
     end_correction: EndCorrection | None = None
-    has_full_nodes: bool = False
     has_input_size: Mask | None = None
 
 
@@ -133,9 +128,6 @@ def run_irls(problem: RegressionProblem, options: EstimatorOptions) -> SolverRes
         prior_precision[effect.columns] = effect.prior_sd**-2.0
         is_fixed[effect.columns] = False
 
-    overlaps = problem.exposures.matrix.sum(axis=0)
-    can_get_verdict = np.append(np.zeros(q, np.bool_), overlaps >= options.min_overlaps)
-
     current = _evaluate(problem, _fit_fixed_effects(problem, is_fixed), options)
     residual = current.residual
     relative_noise = np.ones(n)
@@ -179,9 +171,7 @@ def run_irls(problem: RegressionProblem, options: EstimatorOptions) -> SolverRes
             scale = _robust_scale(residual)
         elif iteration > _WARM_UP_ITERATIONS:
             error = scale * np.sqrt(unit_variance)
-            may_harm = can_get_verdict & (current.coefficients > np.maximum(error, options.min_effect))
-            tolerance = np.where(may_harm, options.tolerance, max(options.tolerance, _ROUGH_TOLERANCE))
-            if np.all(np.abs(step) < tolerance * error):
+            if np.all(np.abs(step) < options.tolerance * error):
                 break
 
     return SolverResult(

@@ -22,7 +22,6 @@ import numpy as np
 from featurestore.array_types import Floats, Ints
 from featurestore.functions.regression.coefficient_estimation import RegressionEstimate, fit_regression
 from featurestore.functions.regression.covariates import (
-    FULL_NODE,
     PLACEBO,
     PRIOR_SD,
     Covariates,
@@ -180,7 +179,6 @@ def _regress(
             RandomEffect(columns, PRIOR_SD[name]) for name, columns in covariates.groups.items() if name in PRIOR_SD
         ],
         end_correction=build_end_correction(design, rows, exposures, covariates),
-        has_full_nodes=FULL_NODE in covariates.groups,
         has_input_size=None if design.input_size is None else np.isfinite(design.input_size[rows]),
     )
     _, error_cluster = rank_codes(design.node[rows] * options.blocks + covariates.time_block)
