@@ -19,7 +19,7 @@ from featurestore.findings.ranking import shorten_names
 from featurestore.problems.breakdown import LOSS_NAMES
 from featurestore.problems.titles import describe_effect, describe_size, name_cause
 from featurestore.records.causes import CAUSES
-from featurestore.records.finding_parts import Account, Breakdown, CpuUsage, FindingOutcome, FindingState
+from featurestore.records.finding_parts import Account, Action, Breakdown, CpuUsage, FindingOutcome, FindingState
 from featurestore.records.findings import Findings, NodeFinding, NoisyNeighbour, Subject
 from featurestore.records.incidents import ResourceKind, SharedResource
 from featurestore.records.risks import Risk
@@ -94,7 +94,7 @@ def outline_summary(findings: Findings, extent: Extent, rows: int, report_hint: 
         describe_result(findings, problems),
         outline_breakdown(findings.breakdown, names),
         _limit_problems(problems, extent.problems),
-        outline_edits(problems[: extent.problems], names, rows),
+        outline_edits(findings.plan, problems[: extent.problems], names, rows),
         outline_risks(findings.risks, names, extent.risks, Detail.TITLE),
         _outline_blind_spots(findings),
         _outline_baseline(findings, names, rows),
@@ -125,7 +125,7 @@ def outline_report(findings: Findings, pairs: int, rows: int) -> Outline:
         describe_result(findings, problems),
         outline_breakdown(findings.breakdown, names),
         _limit_problems(problems, max(pairs, rows)),
-        outline_edits(problems[: max(pairs, rows)], names, rows),
+        outline_edits(findings.plan, problems[: max(pairs, rows)], names, rows),
         outline_risks(findings.risks, names),
         _outline_blind_spots(findings),
         _outline_baseline(findings, names, rows),
@@ -152,10 +152,10 @@ def _tabulate(title: str, headers: Sequence[str], rows: Sequence[Sequence[str]],
     return Section(title, [table])
 
 
-def outline_edits(problems: Sequence[ProblemCard], names: Names, limit: int) -> Section:
+def outline_edits(plan: Sequence[Action], problems: Sequence[ProblemCard], names: Names, limit: int) -> Section:
     """Tabulate what the fixes of some problems set. The table has room for `limit` fixes of the usual size."""
     actions = [card.action for card in problems if card.action]
-    return Section(EDITS_TITLE, list(tabulate_edits(actions, names, _EDITS_PER_FIX * limit)))
+    return Section(EDITS_TITLE, list(tabulate_edits(actions, names, _EDITS_PER_FIX * limit, plan)))
 
 
 def outline_risks(

@@ -83,10 +83,20 @@ def outline_action_page(action: Action, names: Names, days: float) -> list[Secti
     return [Section("", blocks), *sections]
 
 
-def tabulate_edits(actions: Iterable[Action], names: Names, limit: int | None = None) -> Iterator[Table]:
-    """Yield a table of at most `limit` of the fields that some actions set, unless they set none."""
-    edits = dict.fromkeys(edit for action in actions for edit in action.list_edits())
-    rows = [(names.get(edit.workload, edit.workload), edit.field, edit.old, edit.new) for edit in edits]
+def tabulate_edits(
+    actions: Iterable[Action], names: Names, limit: int | None = None, plan: Iterable[Action] = ()
+) -> Iterator[Table]:
+    """Yield a table of at most `limit` of the fields that some actions set, unless they set none.
+
+    Each action starts from the result of the earlier ones in the `plan`, so the first has a field's present value.
+    """
+    present: dict[tuple[str, str], str] = {}
+    for edit in (edit for action in plan for edit in action.list_edits()):
+        present.setdefault((edit.workload, edit.field), edit.old)
+    rows = []
+    for edit in dict.fromkeys(edit for action in actions for edit in action.list_edits()):
+        old = present.get((edit.workload, edit.field), edit.old)
+        rows.append((names.get(edit.workload, edit.workload), edit.field, old, edit.new))
     if rows:
         yield Table(EDITS_TITLE, ("Workload", "Field", "Old value", "New value"), rows[:limit], len(rows))
 

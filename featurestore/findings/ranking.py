@@ -339,7 +339,7 @@ def shorten_names(findings: Findings) -> dict[str, str]:
 
 def omit_kinds(names: set[str]) -> dict[str, str]:
     """Map each workload name to ``namespace/name``, or to itself if it would be ambiguous without its kind."""
-    short = {name: _omit_kind(name) for name in names}
+    short = {name: omit_kind(name) for name in names}
     counts = Counter(short.values())
     for name in names:
         if counts[short[name]] > 1:
@@ -360,7 +360,8 @@ def suggest_workloads(name: str, workloads: Iterable[str]) -> str:
     return f"did you mean {' or '.join(sorted(set(closest))[:_MAX_NAMES])}?"
 
 
-def _omit_kind(workload: str) -> str:
+def omit_kind(workload: str) -> str:
+    """Return the short name of a workload, without regard to other workloads of that name."""
     name = WorkloadName.parse(workload)
     if name.kind in _KINDS or is_batch(workload):
         return name.without_kind

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from featurestore.findings.acceptance import identify_acceptance, list_accepted
 from featurestore.findings.impact import Delay, Group, identify_group, measure_delays
+from featurestore.findings.ranking import omit_kind
 from featurestore.numeric.coincidence import MARGIN_S
 from featurestore.problems.grouping import list_suspects
 from featurestore.records.causes import CAUSES, Cause
@@ -284,7 +285,7 @@ def _rank_trigger(trigger: _Trigger) -> tuple[float, ...]:
 
 def _describe_harm(trigger: _Trigger, threshold: float) -> str:
     incident = trigger.incident
-    victim = trigger.finding.victim
+    victim = omit_kind(trigger.finding.victim)
     if incident and isinstance(trigger.finding, Dependency) and trigger.harm in _DELAYS:
         return f"{victim} was slowed down while it waited for a workload that it calls"
     if incident is None:
@@ -303,14 +304,15 @@ def _describe_cause(problem: Problem, finding: Finding) -> tuple[str, str]:
     if finding.is_consequence:
         return ("The cause is unknown. It may be a consequence of a shortage at the same time.",) * 2
     if isinstance(finding, Dependency):
-        cause = finding.culprit or CAUSES[finding.root_cause].name
-        return "The cause is behind a workload that it calls.", f"The cause is {cause}, at {finding.path[-1]}."
+        cause = omit_kind(finding.culprit) or CAUSES[finding.root_cause].name
+        origin = omit_kind(finding.path[-1])
+        return "The cause is behind a workload that it calls.", f"The cause is {cause}, at {origin}."
     if problem.culprits == [finding.victim]:
         return ("Its own replicas compete with each other.",) * 2
     if problem.culprits:
-        return "The cause is a noisy neighbour.", f"The cause is {problem.culprits[0]}."
+        return "The cause is a noisy neighbour.", f"The cause is {omit_kind(problem.culprits[0])}."
     text = f"The cause is {finding.origin or CAUSES[problem.cause].name}."
     if problem.cause is Cause.UNKNOWN:
         text = "The cause is unknown."
-    suspects = list_suspects(finding)
+    suspects = [omit_kind(name) for name in list_suspects(finding)]
     return text, f"{text} Suspect: {join_names(suspects, 2)}." if suspects else text

@@ -498,7 +498,7 @@ class Edit(msgspec.Struct, frozen=True):
     Attributes:
         workload: The workload or its autoscaler, as ``namespace/kind/name``, or a function.
         field: Such as "CPU request". It names the container if the pod has several.
-        old: The present value, or "none".
+        old: The value after the earlier actions of the plan, or "none".
         new: The value after the change.
     """
 

@@ -108,7 +108,7 @@ def test_a_new_aggressor_alerts_once_and_resolves_after_the_fix(exporter, receiv
     wait_until(lambda: received, 60)
     [alert] = received
     assert (alert["labels"]["aggressor"], alert["labels"]["aggressor_namespace"]) == (REPORT, "batch")
-    assert CART in alert["annotations"]["summary"]
+    assert "shop/cart" in alert["annotations"]["summary"]
     alias = make_alias(load_snapshot(settings.store.snapshot), REPORT)
     assert parse_qs(urlsplit(alert["annotations"]["runbook_url"]).query) == {
         "cluster": ["c1"],

@@ -79,7 +79,7 @@ def render_overview(context: Context) -> Content:
     if problems:
         yield render_problems(context)
         yield from render_problem_timeline(findings, problems, loss, names, partial(_locate_harm, context))
-    edits = outline_edits(problems[: count_leading(problems, TOP_PROBLEMS)], names, PAGE_SIZE)
+    edits = outline_edits(findings.plan, problems[: count_leading(problems, TOP_PROBLEMS)], names, PAGE_SIZE)
     if edits.blocks:
         yield element("section", "", element("h2", "", edits.title), *map(render_block, edits.blocks))
     yield from render_risks(context, findings.risks)

@@ -6,8 +6,9 @@ import pytest
 
 from colocation_advisor.report.html import render_report
 from colocation_advisor.report.markdown import render_markdown
+from colocation_advisor.report.plan_outline import tabulate_edits
 from colocation_advisor.report.terminal import render_details, render_summary
-from featurestore.records.finding_parts import Action, BaselineCheck, Change, SideEffect
+from featurestore.records.finding_parts import Action, ActionKind, BaselineCheck, Change, Edit, SideEffect
 from featurestore.records.findings import Findings, Neighbours, NotAssessed
 from tests.support.sample_findings import UNTIL
 
@@ -71,3 +72,13 @@ def test_summary_has_the_changes_their_warnings_and_the_side_effects() -> None:
 
 def test_patch_cannot_end_its_markdown_fence() -> None:
     assert "````yaml\nspec:\n  cpu: '```'\n````" in render_markdown(FINDINGS, 10)
+
+
+def test_the_table_has_the_present_value_if_a_hidden_step_sets_the_same_field() -> None:
+    def raise_request(old: str, new: str) -> Action:
+        change = Change("web", "", edits=[Edit("web", "CPU request", old, new)])
+        return Action(kind=ActionKind.RAISE_REQUEST, title="", reason="", victims=[], changes=[change])
+
+    plan = [raise_request("100m", "250m"), raise_request("250m", "500m")]
+    [table] = tabulate_edits(plan[1:], {}, plan=plan)
+    assert table.rows == [("web", "CPU request", "100m", "500m")]

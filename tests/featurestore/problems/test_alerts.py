@@ -145,7 +145,8 @@ def test_unknown_harm_is_a_warning_whose_suspect_can_be_hidden() -> None:
     [finding] = build_findings(Evidence(incidents=[kill])).all_causes
     [alert] = update(1, [], replace(finding, severity=Severity.CRITICAL), incidents=[kill])
     assert (alert.severity, alert.aggressor) == ("warning", "")
-    assert [HOG in text for text in (alert.summary, alert.cause, alert.named_cause)] == [False, False, True]
+    assert "hog" not in alert.summary + alert.cause
+    assert alert.named_cause.endswith("Suspect: batch/hog.")
 
 
 @pytest.mark.parametrize(

@@ -120,3 +120,11 @@ def test_a_caller_that_waited_since_a_confirmed_rollout_is_linked_to_it() -> Non
     )
     _, joined = join_findings(Findings().with_causes([rollout, waiting]), []).other_causes
     assert (joined.linked_id, joined.origin_cause, joined.problem_id) == (rollout.id, "rollout", rollout.problem_id)
+
+
+def test_a_culprit_that_is_slow_only_in_its_own_incidents_has_one_problem() -> None:
+    """The victims only slowed down, so their callers' unexplained delay would not be a consequence."""
+    shortage = replace(SHORTAGE, victims=[IncidentVictim(workload=WEB, harm=[HarmKind.LATENCY])])
+    own = SharedBackend(victim=HOG, periods=during(0))
+    [problem] = group(PAIR, own, shortage=shortage)
+    assert problem.consequences == [own.id]

@@ -6,8 +6,11 @@ import numpy as np
 import pytest
 
 from benchmarks.simulation.pair_matrices import estimate_pairs
+from featurestore.functions.pairs.mixture import default_mixture
+from featurestore.functions.pairs.posterior import marginalize
 from featurestore.functions.regression.victim_fit import fit_victim
 from tests.support.exact_histories import NODES, SPAN_S, build_designs, sequential_activations, slowed_durations
+from tests.support.victim_designs import make_design
 
 pytestmark = pytest.mark.slow
 
@@ -183,3 +186,18 @@ def durations_with_aggressors(start, work, aggressors):
             remaining -= (until - now) / factor
             now, at = until, at + 1
     return durations
+
+
+def test_many_timers_that_start_together_do_not_distort_the_errors():
+    """A noisy timer runs 288 times, next to 90 harmless timers with periods of up to an hour, in 8 clusters."""
+    rng = np.random.default_rng(10)
+    z_scores = []
+    for _ in range(8):
+        is_due = np.arange(288)[:, None] % rng.choice([1, 2, 3, 6, 12], 90) == 0
+        is_near = np.repeat(rng.random((48, 90)) < 1 / 3, 6, axis=0)  # Pods move every half hour.
+        exposure = is_due * is_near * rng.uniform(0.2, 1.0, (288, 90))
+        fit = fit_victim(make_design(rng.lognormal(0, 0.6, 288), exposure))
+        prior = default_mixture(0.05).prior_masses(np.full(len(fit.columns), 0.05))
+        estimate, error = marginalize(fit.log_slowdown, fit.precision, prior, 0.015)
+        z_scores += list(estimate / error)
+    assert np.std(z_scores) == pytest.approx(1, abs=0.15)
