@@ -166,10 +166,8 @@ class _LossColumns:
         self.index = MinuteIndex(loss)
         self.is_traffic = to_mask(pc.is_in(loss["cause"], pa.array([Remainder.TRAFFIC.value])))
         self.request_s = read("request_s")
+        self.wait_s = read("wait_s")
         self.requests = read("requests")
-        # Waiting stands in for a latency, so it does not count where the requests were measured and not delayed.
-        was_not_delayed = (to_floats(loss["request_s"]) == 0) & (self.requests > 0)
-        self.wait_s = read("wait_s") * ~was_not_delayed
         self.latency_s = read("latency_s")
         self.usual_s = read("usual_latency_s")
         self.affected_requests = read("affected_requests")

@@ -12,13 +12,13 @@ import numpy as np
 from msgspec.structs import replace
 
 from featurestore.incidents.culprits.steady_usage import REMAINING_USAGE
-from featurestore.incidents.history.occurrences import is_parallel, is_same, select_victims, shows_start
+from featurestore.incidents.history.occurrences import follows, is_parallel, is_same, select_victims, shows_start
 from featurestore.incidents.lifecycle.exits import SKEW_S, find_running
 from featurestore.incidents.procedure import find_end, find_episodes
 from featurestore.incidents.shortages import memory
-from featurestore.incidents.shortages.resources import RESOURCES
+from featurestore.incidents.shortages.resources import RESOURCES, ResourceModel
 from featurestore.incidents.steps import widen
-from featurestore.incidents.victims import Episode, PodHarm, Symptoms, describe_victim, find_suffering
+from featurestore.incidents.victims import MIN_HARM_S, Episode, PodHarm, Symptoms, describe_victim, find_suffering
 from featurestore.records.incidents import Incident, IncidentVictim, SharedResource, rank_harm, sort_victims
 from pipeline.node_timeline import NodeTimeline
 
@@ -32,12 +32,15 @@ def continue_incidents(
 ) -> list[Incident]:
     """Return the incidents that were `found` in a timeline, and those that reach into it, with their whole length."""
     incidents = list(found)
-    for old in known:
+    for old in sorted(known, key=lambda old: any(follows(other, old) for other in known)):
         if old.node != timeline.node or old.last_seen.timestamp() <= timeline.start:
             continue
         of_others = {victim.workload for other in known if is_parallel(old, other) for victim in other.victims}
         readings = [new for new in incidents if is_same(old, new)]
-        if any(shows_start(new, old) and (new.is_explained or not old.is_explained) for new in readings):
+        if any(_can_replace(new, old, timeline) for new in readings):
+            continue
+        if any(follows(other, old) for other in known):  # Only the last part of a shortage can go on.
+            incidents = [new for new in incidents if new not in readings]
             continue
         whole = _prolong(old, timeline)
         for reading in [new for new in incidents if is_same(whole, new)]:
@@ -49,10 +52,25 @@ def continue_incidents(
     return incidents
 
 
+def _can_replace(reading: Incident, old: Incident, timeline: NodeTimeline) -> bool:
+    """Return whether a reading knows as much as a record. Without calm steps, it cannot measure what has changed."""
+    if not shows_start(reading, old):
+        return False
+    if not old.is_explained or (resource := _find_resource(old)) is None or not timeline.pod_series:
+        return reading.is_explained or not old.is_explained
+    is_calm = ~widen(resource.find_shortage(timeline, ()).steps, 1, 1) & find_running(timeline).any(axis=0)
+    calm_s = timeline.step_s * is_calm[timeline.times < reading.start.timestamp()].sum()
+    return reading.is_explained and bool(calm_s >= MIN_HARM_S)
+
+
+def _find_resource(incident: Incident) -> ResourceModel | None:
+    return next((each for each in RESOURCES if each.name is incident.resource), None)
+
+
 def _prolong(incident: Incident, timeline: NodeTimeline) -> Incident:
     """Add what the victims suffered after `last_seen`, for as long as the shortage and its cause went on."""
     closed = replace(incident, end=incident.last_seen)
-    resource = next((each for each in RESOURCES if each.name is incident.resource), None)
+    resource = _find_resource(incident)
     if resource is None or not timeline.pod_series:
         return closed
     first_new = timeline.count_steps(incident.last_seen.timestamp() - timeline.start)

@@ -168,6 +168,16 @@ def count_calls(clock: Clock, rows: pa.Table) -> Floats:
     return clock.sum(clock.spread_windows(rows), np.where(is_timed, to_floats(rows["calls"]), 0.0))
 
 
+def _sum_durations(clock: Clock, rows: pa.Table) -> Floats:
+    return clock.sum(clock.spread_windows(rows), to_floats(rows["duration_s"]))
+
+
+def time_calls(calls: Mapping[Call, pa.Table], caller: Traffic, usual_s: Floats) -> dict[Call, "CallTimes"]:
+    """Return a caller's times, given its part of the result of `index_calls` and the usual time of its requests."""
+    outside_s = caller.latency_s - sum(_sum_durations(caller.clock, rows) for rows in calls.values())
+    return {call: CallTimes(rows, caller, usual_s, outside_s) for call, rows in calls.items()}
+
+
 class CallTimes:
     """A caller's time in the calls to one callee.
 
@@ -183,12 +193,13 @@ class CallTimes:
         rows: The rows of `pipeline.schemas.CALLS`.
         caller: The caller's measurements.
         usual_s: The usual time of its requests.
+        outside_s: The time of its requests minus that of its calls to all callees.
     """
 
-    def __init__(self, rows: pa.Table, caller: Traffic, usual_s: Floats) -> None:
+    def __init__(self, rows: pa.Table, caller: Traffic, usual_s: Floats, outside_s: Floats) -> None:
         clock = caller.clock
         self.count = count_calls(clock, rows)
-        self.duration_s = clock.sum(clock.spread_windows(rows), to_floats(rows["duration_s"])) * (self.count > 0)
+        self.duration_s = _sum_durations(clock, rows) * (self.count > 0)
         self.rise_s = np.zeros(clock.count)
         self.is_evidence = np.zeros(clock.count, bool)
         self.is_independent = np.zeros(clock.count, bool)
@@ -216,20 +227,24 @@ class CallTimes:
         is_candidate = is_clear & caller.flag_most_slow(usual_s)
         stalled_s = caller.added_wait_s * caller.scale_waiting(caller.latency_s)
         is_starved = 2 * _QUEUEING * stalled_s >= self.rise_s
-        self.is_independent = self._flag_independent(caller, usual_call_s, is_candidate & (stalled_s > 0))
+        # With parallel calls, the time outside them is negative or falls, and so says nothing about starvation.
+        usual_outside_s = caller.requests * find_usual(outside_s, caller.requests)
+        shows_starvation = (stalled_s > 0) & (usual_outside_s > 0)
+        shows_starvation &= outside_s >= (1 + IMPACT.own_cause) * usual_outside_s
+        self.is_independent = self._flag_independent(caller, usual_call_s, outside_s, is_candidate & shows_starvation)
         self.is_evidence = is_candidate & (self.is_independent | ~is_starved)
 
-    def _flag_independent(self, caller: Traffic, usual_call_s: Floats, is_examined: Mask) -> Mask:
+    def _flag_independent(self, caller: Traffic, usual_call_s: Floats, outside_s: Floats, is_examined: Mask) -> Mask:
         """Compare some minutes with those in which the caller was at least as starved.
 
         Pressure saturates, so a minute is comparable only if the requests also took as long outside the calls.
         """
         wait_share = divide(caller.added_wait_s, caller.pod_s)
-        outside_s = divide(caller.latency_s - self.duration_s, caller.requests)
+        own_s = divide(outside_s, caller.requests)
         delay_s = divide(self.duration_s, self.count) - usual_call_s
         is_independent = np.zeros(caller.clock.count, bool)
         for minute in np.flatnonzero(is_examined):
-            is_comparable = (wait_share >= wait_share[minute]) & (outside_s >= outside_s[minute])
+            is_comparable = (wait_share >= wait_share[minute]) & (own_s >= own_s[minute])
             has_fast_calls = 2 * _QUEUEING * delay_s < delay_s[minute]
             is_independent[minute] = np.sum(is_comparable & has_fast_calls) >= _MIN_COUNTEREXAMPLES
         return is_independent
@@ -270,8 +285,7 @@ def follow_calls(
     delays = {}
     in_calls_s = np.zeros(caller.clock.count)
     independent_s = np.zeros(caller.clock.count)
-    for call, rows in calls.items():
-        times = CallTimes(rows, caller, usual_s)
+    for call, times in time_calls(calls, caller, usual_s).items():
         callee = callees.get(call.callee)
         parts = {}
         in_calls_s += times.rise_s
@@ -352,8 +366,7 @@ def list_call_claims(windows: pa.Table, calls: pa.Table) -> list[ClaimedTime]:
     for name, own_calls in sorted(index_calls(calls).items()):
         caller, usual_s = read_traffic(name)
         waited_s = np.zeros(clock.count)
-        for call, rows in own_calls.items():
-            times = CallTimes(rows, caller, usual_s)
+        for call, times in time_calls(own_calls, caller, usual_s).items():
             if times.is_evidence.any():
                 callee, callee_usual_s = read_traffic(call.callee)
                 callee_delay_s = extend_by_window(clock, callee.latency_s - callee_usual_s)

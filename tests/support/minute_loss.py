@@ -27,9 +27,9 @@ class MinuteLoss:
         amounts = {"affected_requests": requests, "usual_latency_s": usual_s, "affected_latency_s": factor * usual_s}
         return self._add(finding, minutes, request_s=(factor - 1) * usual_s, **amounts)
 
-    def starve(self, finding: Finding, minutes: range, wait_per_cpu_s: float, **amounts: float) -> Self:
-        """Let the victim wait. The effect on its latency is unknown, unless the `amounts` give it."""
-        return self._add(finding, minutes, wait_s=60 * wait_per_cpu_s, **amounts)
+    def starve(self, finding: Finding, minutes: range, wait_per_cpu_s: float) -> Self:
+        """Let the victim wait, without a change in its latency."""
+        return self._add(finding, minutes, wait_s=60 * wait_per_cpu_s)
 
     def build(self) -> pa.Table:
         """Return the rows, with the traffic of their victims."""

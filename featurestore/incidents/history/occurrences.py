@@ -164,10 +164,14 @@ def is_same(old: Incident, new: Incident) -> bool:
     takes_over = first.last_seen - second.start <= _MAX_HANDOVER
     named = {each.workload for each in second.culprits if takes_over or each.before is not None}
     other_culprits = named - {each.workload for each in first.culprits}
-    # The crowd that remains after a culprit has stopped is a second incident too.
-    outlasts_culprit = takes_over and bool(first.culprits) and any(each.before is not None for each in second.crowd)
     shares_exits = not _list_exits(old).isdisjoint(_list_exits(new))
-    return shows_start(second, first) or shares_exits or not (other_culprits or outlasts_culprit)
+    return shows_start(second, first) or shares_exits or not (other_culprits or follows(second, first))
+
+
+def follows(later: Incident, earlier: Incident) -> bool:
+    """Return whether an incident begins where another one of the same shortage ends."""
+    meets_end = earlier.last_seen - later.start < _TOLERANCE
+    return _share_shortage(earlier, later) and meets_end and not shows_start(later, earlier)
 
 
 def is_parallel(one: Incident, other: Incident) -> bool:

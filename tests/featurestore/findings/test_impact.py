@@ -137,8 +137,3 @@ def test_problems_are_ranked_by_severity_then_latency_before_waiting_then_impact
 
 def test_a_finding_that_users_know_stays_listed_below_the_thresholds() -> None:
     assert rate(MinuteLoss().slow_down(PAIR, range(-60, 0), 1.01), replace(PAIR, stays_listed=True)) == "info"
-
-
-def test_waiting_is_background_if_the_requests_were_measured_and_not_delayed() -> None:
-    loss = MinuteLoss().starve(PAIR, range(-60, 0), wait_per_cpu_s=0.2, requests=600, request_s=0)
-    assert rate(loss) == "background"
