@@ -82,7 +82,7 @@ def outline_problems(
         if (impact := describe_impact(worst)) and impact not in problem.title and not worst.is_solved:
             status += f" Impact: {impact}."
         status += _describe_attempt([worst, *others], names, findings.until)
-        fallback = _find_fallback(step, findings.plan) if step else None
+        fallback = _find_fallback(step, origin, findings.plan) if step else None
         cards.append(ProblemCard(problem, worst, status, consequence, remedy, step, fallback))
     return cards
 
@@ -149,12 +149,11 @@ def _describe_later_harm(worst: Finding, others: Sequence[Finding], until: datet
     return "" if latest == format_time(own, until) else f"; other harm from this cause was seen at {latest}"
 
 
-def _find_fallback(action: Action, plan: Sequence[Action]) -> Action | None:
-    """Return the first step that changes something for the same findings, if an action is only advice."""
+def _find_fallback(action: Action, worst: Finding, plan: Sequence[Action]) -> Action | None:
+    """Return the first step that changes something for a problem's worst finding, if its action is only advice."""
     if action.changes:
         return None
-    finding_ids = set(action.finding_ids)
-    return next((step for step in plan if step.changes and not finding_ids.isdisjoint(step.finding_ids)), None)
+    return next((step for step in plan if step.changes and worst.id in step.finding_ids), None)
 
 
 def _describe_remedy(finding: Finding, action: Action | None, *, has_planned_problem: bool) -> Item:

@@ -12,7 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from featurestore.arrow_conversion import to_frame, to_records
+from featurestore.arrow_conversion import to_frame, to_mask, to_records
 from featurestore.findings.dependencies import add_callers_cost
 from featurestore.findings.impact import add_impact
 from featurestore.findings.loss_rows import NAMES, identify_loss, index_subjects, select_causes, select_loss
@@ -37,6 +37,8 @@ _MEASURES: Final = [
 _CROWDING: Final = (Cause.CROWDING, Cause.OVERCOMMITTED_NODE)
 _IS_NEIGHBOUR: Final = pc.field("cause") == Cause.NEIGHBOUR.value
 _TOTALS: Final = ["requests", "latency_s", "pod_s"]
+#: If the delay outside a finding's incidents is below this share of the request time, only they give its latencies.
+_TRIFLING_SHARE: Final = 0.01
 
 
 def summarize_harm(loss: pa.Table) -> dict[Subject, Harm]:
@@ -53,6 +55,7 @@ def summarize_harm(loss: pa.Table) -> dict[Subject, Harm]:
     # The hours before a relapse or after a fix must not dilute the harm.
     harmful_hours = rows["hour"].where(rows["last_seen"].notna()).groupby(subject)
     is_within = rows["hour"].between(harmful_hours.transform("min"), harmful_hours.transform("max"))
+    is_incident = to_mask(pc.is_in(loss["source"], pa.array(["incidents"])))
     rows["weighted_slowdown"] = rows["slowdown"] * rows["slowdown_weight"]
     affected = (
         rows[[*AFFECTED, "weighted_slowdown", "slowdown_weight"]].where(is_within, axis=0).groupby(subject).sum()
@@ -66,6 +69,8 @@ def summarize_harm(loss: pa.Table) -> dict[Subject, Harm]:
     is_stale = totals.lt(of_victims.loc[current_subjects.unique()])
     totals = totals.where((totals > 0) & ~is_stale, of_victims)
     totals = totals.where(totals > 0)
+
+    affected.update(_select_acute_delay(rows[is_incident], affected, totals, subject[is_incident]))
 
     harms = rows.groupby(subject)[_LOSSES].sum(min_count=1)
     harms["last_seen"] = rows.groupby(subject)["last_seen"].max()
@@ -84,6 +89,20 @@ def summarize_harm(loss: pa.Table) -> dict[Subject, Harm]:
     stretch = affected["weighted_slowdown"] / affected["slowdown_weight"]
     harms["slowdown"] = slower.fillna(stretch.where(pod_s.notna()))
     return dict(zip(subjects, msgspec.convert(to_records(harms), list[Harm]), strict=True))
+
+
+def _select_acute_delay(
+    incidents: pd.DataFrame, affected: pd.DataFrame, totals: pd.DataFrame, subject: "pd.Series[int]"
+) -> pd.DataFrame:
+    """Return the requests of the incidents that a trifling delay of many other requests would dilute."""
+    columns = ["affected_requests", "affected_latency_s", "usual_latency_s"]
+    acute = incidents[columns].groupby(subject).sum()
+    whole = affected.loc[acute.index]
+    added_s = whole["affected_latency_s"] - whole["usual_latency_s"]
+    other_s = added_s - (acute["affected_latency_s"] - acute["usual_latency_s"])
+    is_trifling = other_s < _TRIFLING_SHARE * totals["latency_s"].reindex(acute.index)
+    is_slower = acute["affected_latency_s"] / acute["usual_latency_s"] > 1 + added_s / whole["usual_latency_s"]
+    return acute[is_trifling & is_slower]
 
 
 def _sum_totals(rows: pd.DataFrame, subject: "pd.Series[int]") -> pd.DataFrame:

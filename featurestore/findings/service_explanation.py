@@ -64,7 +64,7 @@ def describe_workload(workload: Row) -> str:
     """Say why a workload was not checked, or which slowdowns are no neighbour's fault. Otherwise return ""."""
     if not workload["assessed"]:
         reason = workload["reason"]
-        return f"not checked: {explain_code(reason)}" if reason else ""
+        return f"not checked as a victim: {explain_code(reason)}" if reason else ""
     notes = [f"up to {format_slowdown(size)} from {cause}" for size, cause in _own_causes(workload)]
     if workload["signal"] == Signal.CPU_PRESSURE:
         notes.append("weaker evidence")

@@ -268,7 +268,7 @@ def explain_range(findings: Findings, latency: RangeLatency, loss: pa.Table, tra
         workload=workload,
         is_past=is_past(period.until),
         plan_as_of=trained,
-        plan=_select_actions(findings.plan, {name for each in listed for name in each.findings}),
+        plan=_select_actions(findings.plan, listed, harmful),
         team_plans={},
         alerts=[],
         incidents=[each for each in select_period(incidents, period.since) if each.start < period.until],
@@ -509,9 +509,11 @@ def _rewind_state(finding: Finding, until: datetime) -> Finding:
     return finding
 
 
-def _select_actions(plan: Sequence[Action], finding_ids: set[str]) -> list[Action]:
-    """Return the actions for some findings, with those that must be applied first."""
-    ranks: set[int] = set()
+def _select_actions(plan: Sequence[Action], problems: Sequence[Problem], findings: Sequence[Finding]) -> list[Action]:
+    """Return the fixes of some problems and the steps that help some findings, with those that must come first."""
+    finding_ids = {each.id for each in findings}
+    finding_ids.update(each.linked_id for each in findings if isinstance(each, Dependency))
+    ranks = {plan[problem.action].rank for problem in problems if problem.action is not None}
     for action in reversed(plan):
         if action.rank in ranks or finding_ids.intersection(action.finding_ids):
             ranks.update([action.rank, *action.requires])

@@ -113,7 +113,7 @@ def build_report(
         windows=windows.get("rows", 0),
         workloads=windows.get("workloads", 0),
         assessed=windows.get("assessed", 0),
-        classifier=describe_classifier(result.metrics.get("classifier", {})),
+        classifier=_describe_classifier(result),
         behind=result.is_behind,
     )
 
@@ -176,4 +176,12 @@ def _describe_data_problem(result: TrainingResult) -> str:
             f"{first['function']}: its workflow declares {first['resource']} {first['declared']}, "
             f"but {first['measured']} was measured{others}; the measured class is used"
         )
+    return ""
+
+
+def _describe_classifier(result: TrainingResult) -> str:
+    if accuracy := describe_classifier(result.metrics.get("classifier", {})):
+        return accuracy
+    if result.metrics.get("training_rows"):
+        return "Classifier: too few functions of each class have been measured, so it predicts no class yet."
     return ""

@@ -109,4 +109,4 @@ def test_sentence_appears_only_if_it_is_true(key, phrase, with_it, without_it):
 def test_workload_is_described_by_its_own_causes_or_why_it_was_skipped():
     assert describe_workload(VICTIM | {"cpu_limit_slowdown": 0.8}) == "up to +80 % from its own CPU limit"
     assert describe_workload(VICTIM | {"signal": "cpu_pressure"}) == "weaker evidence"
-    assert describe_workload(VICTIM | {"assessed": False, "reason": "new"}) == "not checked: new"
+    assert describe_workload(VICTIM | {"assessed": False, "reason": "new"}) == "not checked as a victim: new"

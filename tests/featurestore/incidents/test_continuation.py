@@ -193,3 +193,28 @@ def test_a_hog_is_the_culprit_of_its_part_of_a_longer_shortage(interval: int) ->
     assert [[culprit.workload for culprit in each.culprits] for each in incidents] == [[], [HOG], []]
     minutes = [(time.timestamp() - START) / 60 for each in incidents for time in (each.start, each.last_seen)]
     assert minutes == pytest.approx([65, 92, 92, 122, 122, 170], abs=0.5)
+
+
+@pytest.mark.slow
+def test_the_parts_of_a_shortage_keep_their_harm_when_its_start_is_no_longer_read() -> None:
+    """For four hours, web's 20 requests a second take 120 ms instead of 40. The hog runs for 30 minutes of them."""
+    node = SketchedNode(n_steps=5 * HOUR)
+    web = node.add(WEB)
+    web[P.CPU_WAIT][HOUR:] = 0.4
+    web[P.REQUEST_TIME][HOUR:] *= 3
+    for number in range(6):
+        usage = node.add(f"c/deployment/crowd{number}", is_service=False)[P.CPU]
+        usage[:HOUR] = 0.7
+        usage[HOUR:] = 1.27
+        usage[184:244] = 0.77
+    node.add(HOG, is_service=False)[P.CPU][184:244] += 3
+    lost_s = [incident.victims[0].request_s for incident in search(node, 5, 10)]
+    assert lost_s == pytest.approx([20 * 0.08 * 60 * minutes for minutes in (32, 30, 178)])
+
+
+def test_a_small_job_does_not_divide_the_incident_of_a_hog() -> None:
+    node = sketch("cpu")
+    node.pods[1][P.CPU][2 * HOUR : 3 * HOUR] -= 2
+    node.add("c/job/build", is_service=False)[P.CPU][2 * HOUR : 3 * HOUR] += 2
+    [incident] = find_incidents(node.build())
+    assert [each.workload for each in incident.culprits] == [HOG]

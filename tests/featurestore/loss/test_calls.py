@@ -197,3 +197,9 @@ def test_a_database_that_always_waits_passes_all_of_a_further_shortage_on() -> N
     assert rows.set_index("origin")["request_s"].to_dict() == pytest.approx(
         {Subject(Cause.NEIGHBOUR, DATABASE, HOG).id: 0.015 * REQUESTS}
     )
+
+
+def test_harmless_starvation_is_no_evidence_about_a_caller_with_parallel_calls() -> None:
+    starved = [*range(60, 66), *SPELL]
+    pods = [pod(API, step(20, 80), cpu_pressure=step(0.01, 0.6, starved)), pod(DATABASE)]
+    assert inherit(pods, [call(API, DATABASE, step(10, 60), 3)], {"victim": API, "request_s": 0.06 * REQUESTS}).empty
