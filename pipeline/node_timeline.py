@@ -1,4 +1,4 @@
-"""What one node and its pods did in a period, in steps of equal length. Incidents are found in these records.
+"""The measurements of one node and its pods in steps of equal length. Incidents are found in these records.
 
 Times are epoch seconds, amounts are bytes or cores, and rates are per second. NaN means not measured, never zero.
 """

@@ -86,9 +86,9 @@ class Table:
     def drop_empty_columns(self) -> Self:
         """Return the table without the columns in which every row has zero or no value."""
         columns = enumerate(zip(*self.rows, strict=True))
-        kept = [position for position, cells in columns if not _EMPTY_CELLS.issuperset(cells)]
-        headers = [self.headers[column] for column in kept]
-        return replace(self, headers=headers, rows=[[row[column] for column in kept] for row in self.rows])
+        shown = [position for position, cells in columns if not _EMPTY_CELLS.issuperset(cells)]
+        headers = [self.headers[column] for column in shown]
+        return replace(self, headers=headers, rows=[[row[column] for column in shown] for row in self.rows])
 
 
 @dataclass(frozen=True)

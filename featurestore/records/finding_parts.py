@@ -193,7 +193,7 @@ class SlowRevision(msgspec.Struct, frozen=True):
 
 
 class Harm(msgspec.Struct, frozen=True, kw_only=True):
-    """What a finding cost in a period. `featurestore.records.hourly_loss` defines the terms. None is unknown.
+    """A finding's cost in a period. `featurestore.records.hourly_loss` defines the terms. None is unknown.
 
     Attributes:
         last_seen: The end of the last harm in the period.
@@ -297,7 +297,7 @@ class Promise(msgspec.Struct, frozen=True):
 
 
 class Relief(msgspec.Struct, frozen=True):
-    """What a change has done for one workload while the culprit was busy.
+    """The effect of a change on one workload while the culprit was busy.
 
     Attributes:
         workload: The victim, or one of its callers.

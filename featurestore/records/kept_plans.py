@@ -1,4 +1,4 @@
-"""What the service remembers of a plan, so that each problem keeps its fix. `rules.remedies.kept_fixes` uses it."""
+"""The records of the service's last plan, from which `rules.remedies.kept_fixes` repeats each problem's fix."""
 
 import msgspec
 

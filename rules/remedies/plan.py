@@ -285,7 +285,7 @@ class _Plan:
         is_urgent = is_disruptive(state.unresolved[0]) and option.kind is not ActionKind.PLAN_AGAIN
         if action.is_fix or is_urgent:
             action = structs.replace(action, rank=len(self._actions) + 1, requires=required)
-        kept = KeptAction(
+        entry = KeptAction(
             action=action,
             remedy=option.remedy,
             share=self._find_first_share(action) or option.measure_share(findings),
@@ -293,8 +293,8 @@ class _Plan:
             topic=option.topic,
             room_cores=option.room_cores,
         )
-        self._append(kept)
-        self._unrecorded.append(kept)
+        self._append(entry)
+        self._unrecorded.append(entry)
         self.state = _advance(self.state, option)
         if self.state.cluster is not state.cluster:
             self._steps.append(Step(option.draft, len(self._actions), required))

@@ -1,1 +1,1 @@
-"""What happened to pods: why they ended, which failed together, and which a rollout replaced."""
+"""The exits of pods, their joint failures, and their replacement in rollouts."""
