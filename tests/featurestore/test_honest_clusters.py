@@ -158,4 +158,7 @@ def test_each_victim_is_explained_by_the_minutes_of_its_own_harm(namespace: str)
     backup = node.add("batch/deployment/backup", is_service=False)
     backup[P.CPU][50:180] = 7.5
     backup[P.CPU][BURST] = 0.5
-    assert list_causes(node) == ["neighbour backup", "neighbour hog"]
+    # The backup pauses during the burst, so only the hog is a culprit of those minutes.
+    assert list_causes(node) == ["neighbour backup", "neighbour hog", "neighbour backup"]
+    has_web = [WEB in {each.workload for each in incident.victims} for incident in find_incidents(node.build())]
+    assert has_web == [False, True, False]
