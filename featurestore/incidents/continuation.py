@@ -32,6 +32,7 @@ def continue_incidents(
 ) -> list[Incident]:
     """Return the incidents that were `found` in a timeline, and those that reach into it, with their whole length."""
     incidents = list(found)
+    # The last part of a shortage comes first, so that it gets the exits of a reading that spans several parts.
     for old in sorted(known, key=lambda old: any(follows(other, old) for other in known)):
         if old.node != timeline.node or old.last_seen.timestamp() <= timeline.start:
             continue
