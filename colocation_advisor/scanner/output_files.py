@@ -108,7 +108,7 @@ def write_patches(findings: Findings, directory: Path) -> WrittenPatches:
     for action in findings.plan:
         written.files.extend(_write_changes(findings, action, action.changes, directory))
         if not action.changes and not action.proposals:
-            written.notes.append(f"Step {action.rank} is advice, and has no patch.")
+            written.notes.append(f"Step {action.rank} is advice, and has no patch: {action.title}")
         for change in (*action.changes, *action.proposals):
             if change.patch is None and action.kind is not ActionKind.DRAIN_NODE:
                 written.notes.append(f"Step {action.rank} has no patch for {change.target}: {change.summary}")

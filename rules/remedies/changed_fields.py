@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Final
 
-from featurestore.records.finding_parts import Edit
+from featurestore.records.finding_parts import Change, Edit
 from pipeline.formats import format_cores
 from rules.framework.advice import Json
 from rules.remedies.model.patches import read_mapping
@@ -26,6 +26,11 @@ def list_edits(transition: Transition, summary: str) -> list[Edit]:
     for old, new in zip(list_containers(old_spec), list_containers(new_spec), strict=True):
         edits += _compare_resources(transition, old, new, name_container(old_spec, old["name"]))
     return edits
+
+
+def identify_change(change: Change) -> tuple[str, ...]:
+    """Return what two changes have in common if they give the same object the same values."""
+    return change.target, *(f"{edit.field}={edit.new}" for edit in change.edits)
 
 
 def name_container(spec: Json, container: str) -> str:

@@ -18,6 +18,7 @@ from typing import Any, Final, Literal, NamedTuple
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import ActionKind, Change
 from featurestore.records.findings import Finding
+from rules.remedies.changed_fields import identify_change
 from rules.remedies.comparison import compare_options, is_worthwhile
 from rules.remedies.drafts import Option
 from rules.remedies.model.errors import ErrorBoundary
@@ -304,7 +305,7 @@ def _is_large(option: Option) -> bool:
 
 def includes_changes(changes: Iterable[Change], others: Iterable[Change]) -> bool:
     """Return whether all the `others` are among some changes."""
-    return {(each.target, each.summary) for each in changes} >= {(each.target, each.summary) for each in others}
+    return set(map(identify_change, changes)) >= set(map(identify_change, others))
 
 
 def try_remedy(remedy: Remedy, state: PlanState, group: Sequence[Finding]) -> tuple[Option | None, list[str]]:

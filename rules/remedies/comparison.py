@@ -67,7 +67,7 @@ def _describe_option(state: PlanState, option: Option, harms: Sequence[Finding])
         gain_range_s_per_day=(low_s, high_s) if low_s < high_s else None,
         nodes=option.nodes,
         reserved_cores=round(draft.reserved_cores, 3),
-        restarted_pods=draft.restarted_pods,
+        restarted_pods=draft.restarted_pods + option.proposed_restarts,
         losers=option.losers,
     )
 

@@ -85,6 +85,7 @@ class Option:
         remedy: The name of the remedy that proposed it. The planner fills it in.
         room_cores: See `KeptAction`.
         nodes: The number of nodes that it adds.
+        proposed_restarts: The number of pods that the `proposals` replace.
         losers: Who loses what, as a phrase.
         compared: See `Action.options`. The first one supplies the gain. The planner fills it in if it is empty.
         topic: For advice, what it points to besides its victims. The plan lists advice of the same kind, topic and
@@ -110,6 +111,7 @@ class Option:
     is_inseparable: bool = False
     is_dead_end: bool = False
     proposals: Sequence[Change] = ()
+    proposed_restarts: int = 0
     topic: tuple[str, ...] = ()
 
     def with_note(self, note: str) -> "Option":

@@ -16,6 +16,7 @@ from featurestore.records.finding_parts import Action, Severity
 from featurestore.records.findings import Dependency, Finding
 from featurestore.records.kept_plans import KeptAction, PlanEntry
 from pipeline.workload_names import WorkloadName
+from rules.remedies.changed_fields import identify_change
 from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.model.patches import read_mapping
 from rules.remedies.model.pod_cpu import read_total
@@ -94,7 +95,7 @@ def _digest_objects(state: PlanState, findings: Sequence[Finding], actions: Sequ
     with ErrorBoundary():
         parts: list[object] = [cluster.is_known, repr(cluster.state.context), sorted(cluster.state.unreadable)]
         parts += [_describe_workload(state, name, is_target=name in targets) for name in own]
-        parts += sorted((change.target, change.summary) for change in state.list_followed_changes(findings))
+        parts += sorted(map(identify_change, state.list_followed_changes(findings)))
         for (plural, namespace), policies in sorted(cluster.state.policies.items()):
             if namespace in namespaces:
                 parts += [(plural, policy["metadata"].get("name"), policy.get("spec")) for policy in policies]

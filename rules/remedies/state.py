@@ -24,7 +24,7 @@ from rules.framework.advice import Json
 from rules.remedies.delivery.helm_values import ValuesFinder
 from rules.remedies.model.cluster import Cluster
 from rules.remedies.model.errors import PlanSignal
-from rules.remedies.model.pod_cpu import Amounts, build_cpu_patch, read_total
+from rules.remedies.model.pod_cpu import Amounts, build_cpu_patch, read_total, round_up
 from rules.remedies.model.rollout import count_replicas
 
 #: An option resolves a finding if it removes this share of its slowdown.
@@ -37,6 +37,8 @@ UNCERTAIN_GAIN: Final = 0.5
 STALL_DISCOUNT: Final = 0.5
 #: Puts kills and errors before any loss of time.
 _DISRUPTION_S: Final = 1e12
+#: A request that was advised before is repeated while it is at most this multiple of the usage.
+_MAX_HEADROOM: Final = 2.0
 _MAX_NAMES: Final = 3
 
 
@@ -163,6 +165,18 @@ class PlanState:
         ids = {finding.id for finding in findings}
         actions = [action for action in self.followed_plan if not ids.isdisjoint(action.finding_ids)]
         return [change for action in actions for change in action.changes if not self.is_foreign(change.target)]
+
+    def find_earlier_request(self, workload: str, resource: str, usage: float) -> float | None:
+        """Return the request that the cluster's plan or the last plan advised, if it still suits a pod's usage."""
+        actions = [*self.followed_plan, *(each.action for each in self.kept)]
+        changes = [change for action in actions for change in action.changes if change.target == workload]
+        requests = filter(None, (change.pod_resources.get(f"{resource}_request") for change in changes))
+        return next((request for request in requests if usage <= request <= _MAX_HEADROOM * usage), None)
+
+    def round_up_cpu_usage(self, workload: str) -> float:
+        """Return a CPU request in cores that covers what a pod of the workload uses while it is busy."""
+        cores = self.usage[workload].busy_cores
+        return self.find_earlier_request(workload, "cpu", cores) or round_up(cores)
 
     def list_kept_fixes(self, findings: Iterable[Finding]) -> list[KeptAction]:
         """Return the `kept` fixes for some findings, in the order of their plan."""

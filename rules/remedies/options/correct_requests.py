@@ -9,7 +9,6 @@ from featurestore.records.findings import OvercommittedNode
 from pipeline.formats import format_number
 from rules.remedies.drafts import Draft, Option
 from rules.remedies.edits import require_order, set_request
-from rules.remedies.model.pod_cpu import round_up
 from rules.remedies.state import Blocked, PlanState, count_nodes, join_names, warrants_nodes
 
 
@@ -29,7 +28,7 @@ def propose(state: PlanState, findings: Sequence[OvercommittedNode]) -> Option |
     for group in (services, others):
         for name in group:
             try:
-                draft = set_request(draft, name, round_up(state.usage[name].busy_cores))
+                draft = set_request(draft, name, state.round_up_cpu_usage(name))
             except Blocked as blocked:
                 rejected.append(str(blocked))
         if rejected:
@@ -60,7 +59,7 @@ def _make_room(state: PlanState, findings: Sequence[OvercommittedNode], too_low:
     records = (pod.record for pods in cluster.state.pods.values() for pod in pods)
     cores = sum(record.requests.get("cpu", 0.0) for record in records if record.node in usable)
     for name in too_low:
-        cores += state.count_pods(name) * (round_up(state.usage[name].busy_cores) - state.request_of(name))
+        cores += state.count_pods(name) * (state.round_up_cpu_usage(name) - state.request_of(name))
     size = median(filter(None, sizes))
     count = math.ceil(round((cores - sum(sizes)) / size, 3))
     if count <= 0:

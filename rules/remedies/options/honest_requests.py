@@ -7,7 +7,6 @@ from featurestore.records.finding_parts import ActionKind
 from featurestore.records.findings import NoisyNeighbour
 from rules.remedies.drafts import Draft, Option
 from rules.remedies.edits import require_order, set_request
-from rules.remedies.model.pod_cpu import round_up
 from rules.remedies.options.correct_requests import describe_correction
 from rules.remedies.state import PlanState, is_cpu_wait, list_victims
 
@@ -27,8 +26,7 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
     draft = Draft(state)
     for workload in (*list_victims(waiting), aggressor):
         if workload in state.usage and state.usage[workload].busy_cores > draft.state.request_of(workload):
-            request = round_up(state.usage[workload].busy_cores)
-            draft = set_request(draft, workload, request)
+            draft = set_request(draft, workload, state.round_up_cpu_usage(workload))
     title = describe_correction(draft)
     shares = {each.subject: each.contention.wait_share for each in waiting if each.contention}
     return Option(ActionKind.CORRECT_REQUESTS, title, require_order(draft), shares, is_predicted=False)

@@ -172,10 +172,11 @@ def _add_proposal(option: Option, propose: Callable[[], edits.Proposal]) -> Opti
     if failure.reason:
         return option.with_note(f"No patch is given, because {failure.reason}.")
     draft = replace(option.draft, notes=(*option.draft.notes, *notes))
-    cost = option.cost
-    if change.patch and not is_batch(change.target):
-        cost += " The patch restarts its pods."
-    return replace(option, draft=draft, cost=cost, risks=[*option.risks, *risks], proposals=[change])
+    option = replace(option, draft=draft, risks=[*option.risks, *risks], proposals=[change])
+    if change.patch is None or is_batch(change.target):
+        return option
+    pods = draft.state.count_pods(change.edits[0].workload)
+    return replace(option, cost=f"{option.cost} The patch restarts its pods.", proposed_restarts=pods)
 
 
 def _find_main_container(state: PlanState, culprit: str, resource: str = "cpu") -> Json:

@@ -82,7 +82,8 @@ def test_a_patch_names_the_earlier_step_that_it_includes(tmp_path: Path) -> None
 
 def test_advice_without_a_patch_is_no_failure(tmp_path: Path) -> None:
     findings = add_plan(Findings(other_causes=[OwnLoad(victim=WEB, slowdown=1.0)]))
-    assert write_patches(findings, tmp_path / "patches") == ([], ["Step 1 is advice, and has no patch."])
+    note = f"Step 1 is advice, and has no patch: {findings.plan[0].title}"
+    assert write_patches(findings, tmp_path / "patches") == ([], [note])
     assert write(findings, tmp_path / "patches") == 0
     assert [path.name for path in tmp_path.iterdir()] == ["patches"]
 

@@ -52,6 +52,7 @@ def test_only_the_variable_for_threads_is_copied(annotations: Json) -> None:
     action = restrain(find_hog(), hog)
     assert read_containers(action) == [{"name": "app", "env": [{"name": "GOMAXPROCS", "value": "10"}]}]
     assert "hunter2" not in repr(action)
+    assert action.options[0].restarted_pods == 1
 
 
 @pytest.mark.parametrize(

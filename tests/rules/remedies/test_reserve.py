@@ -47,6 +47,15 @@ def test_both_sides_request_their_peaks_and_nobody_gets_a_limit() -> None:
     assert "The owner of batch/hog could also set a memory limit" in action.notes[-1]
 
 
+@pytest.mark.parametrize(("peak_gib", "expected"), [(3.5, "3584Mi"), (3.6, "4Gi")])
+def test_the_service_repeats_a_request_while_it_covers_the_peak(peak_gib: float, expected: str) -> None:
+    findings = Findings(findings=list(list_incident_findings([KILL])))
+    cluster = build_cluster({"n1": "4", "n2": "4"}, sized(WEB, "n1"), sized(HOG, "n1", requests="1Gi"))
+    first = add_plan(findings, cluster, memory_peaks=PEAKS, for_teams=True)
+    second = add_plan(findings, cluster, memory_peaks=PEAKS | {WEB: peak_gib * GIB}, for_teams=True, previous=first)
+    assert list_settings(second.plan[0])[0].endswith(f"memory={expected}")
+
+
 @pytest.mark.parametrize(("second", "state"), [("1Gi", "active"), ("3584Mi", "changed")])
 def test_a_crowd_needs_no_action_once_all_request_what_they_used(second: str, state: str) -> None:
     crowd = [IncidentConsumer(name, 0.5, GIB, 3 * GIB, GIB) for name in (HOG, OTHER)]
