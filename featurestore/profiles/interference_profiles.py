@@ -240,7 +240,8 @@ def _complete_profile(name: str, caused: _Side, suffered: _Side, predictions: Se
 def _complete_side(side: _Side, probability: float | None) -> _Side:
     if probability is None:
         return side
-    is_low = probability <= 1.0 - _MIN_CONFIDENCE and not side.has_harmful_pair
+    may_be_high = side.has_harmful_pair or (side.score or 0.0) >= MIN_SCORE
+    is_low = probability <= 1.0 - _MIN_CONFIDENCE and not may_be_high
     return replace(side, is_high=probability >= _MIN_CONFIDENCE, is_low=is_low)
 
 

@@ -1,7 +1,7 @@
 """Predict whether a function is noisy, or whether it is sensitive. These are the two *sides* of its profile.
 
 A logistic regression learns from the *examples*, which are the functions whose side was measured. Its features are a
-function's usage and its first few observed pairs. It abstains unless cross-validation shows that usage alone predicts
+function's usage and its first few observed pairs. It abstains unless a permutation test shows that usage alone predicts
 the side, because an example's own pairs always agree with its label.
 
 High and low examples get equal total weight. Their numbers say little about the other functions, because one found
@@ -22,8 +22,9 @@ from featurestore.records.interference_classes import ClassReason
 _MIN_EXAMPLES: Final = 15
 _MIN_PER_LABEL: Final = 3
 _FOLDS: Final = 5
-#: Level of the one-sided test of skill.
+#: Level of the test of skill, and the number of times that it shuffles the labels.
 _SIGNIFICANCE: Final = 0.01
+_PERMUTATIONS: Final = 1999
 #: A function whose side is undecided rarely has more observed pairs, so the examples are limited to as many.
 _MAX_PAIRS: Final = 2
 #: Inverse strength of the penalty on the standardised features.
@@ -41,7 +42,7 @@ class SidePredictions:
         accuracy: The share of examples that usage alone gets right in cross-validation, or None if it was not tested.
             If functions have different kinds of data, it refers to the most frequent kind.
         n_examples: The number of these examples.
-        has_skill: Whether that accuracy is better than chance.
+        has_skill: Whether their usage explains their labels better than chance.
     """
 
     probability: dict[str, float]
@@ -83,7 +84,7 @@ def predict_side(usage: pd.DataFrame, pairs: pd.DataFrame, labels: dict[str, boo
         out_of_fold = _cross_validate(examples.to_numpy(), is_high)
         accuracy = float(np.mean(out_of_fold == is_high))
         n_examples = len(examples)
-        had_skill = _has_skill(is_high, out_of_fold)
+        had_skill = _has_skill(examples, is_high)
         if not had_skill:
             abstentions |= dict.fromkeys(group.index, ClassReason.NO_SKILL)
             continue
@@ -139,9 +140,16 @@ def _cross_validate(usage: Floats, is_high: Mask) -> Mask:
     return np.asarray(cross_val_predict(_make_model(), usage, is_high, cv=folds), np.bool_)
 
 
-def _has_skill(actual: Mask, predicted: Mask) -> bool:
-    """Return whether predictions and labels agree more often than by chance, by Fisher's exact test."""
-    from scipy import stats
+def _has_skill(usage: pd.DataFrame, is_high: Mask) -> bool:
+    """Return whether a linear function of usage explains the labels better than it explains shuffled ones.
 
-    counts = np.bincount(2 * actual + predicted, minlength=4).reshape(2, 2)
-    return bool(stats.fisher_exact(counts, alternative="greater").pvalue < _SIGNIFICANCE)
+    A test of the cross-validated predictions would have much less power if only a few examples are high.
+    """
+    from scipy.linalg import orth
+
+    # A missing value counts as the mean, and so explains nothing.
+    basis = orth((usage - usage.mean()).fillna(0.0).to_numpy())
+    shuffled = np.random.default_rng(0).permuted(np.tile(is_high, (_PERMUTATIONS, 1)), axis=1)
+    explained = np.sum((np.vstack([is_high, shuffled]) @ basis) ** 2, axis=1)
+    is_as_good = (explained > explained[0]) | np.isclose(explained, explained[0])
+    return bool(is_as_good.mean() <= _SIGNIFICANCE)

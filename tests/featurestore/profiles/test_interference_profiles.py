@@ -1,9 +1,12 @@
 """Test the interference profiles against worked cases."""
 
 import numpy as np
+import pandas as pd
 import pytest
 
+from featurestore.profiles.function_profiles import AMOUNTS, RESOURCES
 from featurestore.profiles.interference_profiles import build_interference_profiles
+from featurestore.profiles.side_classifier import predict_side
 from featurestore.records.interference_classes import describe_classifier, describe_profile
 from tests.support.snapshots import table
 
@@ -155,6 +158,16 @@ def test_nothing_is_predicted_without_skill_or_examples():
         all_pairs("abcdefghijklmnop"), {name: {"cpu_cores": ord(name)} for name in "abcdefghijklmnopq"}
     )
     assert outcome(all_neutral["q"]) == ("unknown", "too_few_examples")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("noisy", "has_skill"), [((36, 38, 39), True), ((0, 20, 39), False)])
+def test_three_noisy_functions_can_show_skill(noisy, has_skill):
+    """Of the 9,880 ways to choose three of 40 ranks, four have a sum as far from the middle as the first."""
+    usage = pd.DataFrame(np.nan, map(str, range(41)), [*AMOUNTS, *RESOURCES])
+    usage = usage.assign(cpu_cores=np.exp(np.arange(41) / 20), source="measured")
+    pairs = pd.DataFrame({"probability": [], "effective_overlaps": []})
+    assert predict_side(usage, pairs, {str(rank): rank in noisy for rank in range(40)}).has_skill == has_skill
 
 
 @pytest.mark.slow
