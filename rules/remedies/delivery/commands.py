@@ -117,7 +117,7 @@ def describe_patch(cluster: Cluster, target: str, manifest: Json, patch: Json, s
     if manager and not manager.takes_patch:
         return describe_setting(target, summary, manager)
     if kind not in _TYPES or not manifest or (kind == "job" and not _job_takes(name, manifest, patch)):
-        pods = f"the pod {name}" if kind == "pod" else f"the pods of the {kind} {name}"
+        pods = f"the bare pods in {namespace}" if kind == "pod" else f"the pods of the {kind} {name}"
         creator = Manager(f"whatever creates {pods}")
         return describe_setting(target, summary, manager or creator)
 
