@@ -21,7 +21,7 @@ import pyarrow as pa
 from featurestore.array_types import Floats
 from featurestore.arrow_conversion import to_frame
 from featurestore.profiles.function_profiles import AMOUNTS, RESOURCES
-from featurestore.profiles.side_classifier import SidePredictions, predict_side
+from featurestore.profiles.side_classifier import MIN_CONFIDENCE, SidePredictions, predict_side
 from featurestore.records.interference_classes import SIDES, ClassReason, ClassSource, InterferenceClass
 from featurestore.records.verdicts import PairStatus, Verdict
 from featurestore.schemas import INTERFERENCE_PROFILES
@@ -38,8 +38,6 @@ _MIN_ARBITRARY_PARTNERS = 20
 _MIN_NEIGHBOURS_FOR_RESOURCE = 5
 #: Level of the one-sided test for a resource.
 _SIGNIFICANCE = 0.05
-#: A side is predicted only if it is high, or low, with at least this probability.
-_MIN_CONFIDENCE = 0.8
 
 #: The class by whether the caused and the suffered side are high.
 _CLASSES = {
@@ -241,8 +239,8 @@ def _complete_side(side: _Side, probability: float | None) -> _Side:
     if probability is None:
         return side
     may_be_high = side.has_harmful_pair or (side.score or 0.0) >= MIN_SCORE
-    is_low = probability <= 1.0 - _MIN_CONFIDENCE and not may_be_high
-    return replace(side, is_high=probability >= _MIN_CONFIDENCE, is_low=is_low)
+    is_low = probability <= 1.0 - MIN_CONFIDENCE and not may_be_high
+    return replace(side, is_high=probability >= MIN_CONFIDENCE, is_low=is_low)
 
 
 def _describe_skill(predictions: Sequence[SidePredictions]) -> dict[str, float]:

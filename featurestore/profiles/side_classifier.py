@@ -1,8 +1,8 @@
 """Predict whether a function is noisy, or whether it is sensitive. These are the two *sides* of its profile.
 
 A logistic regression learns from the *examples*, which are the functions whose side was measured. Its features are a
-function's usage and its first few observed pairs. It abstains unless a permutation test shows that usage alone predicts
-the side, because an example's own pairs always agree with its label.
+function's usage and its first few observed pairs. It abstains unless it has *skill*: usage alone must explain the
+side better than chance, and well enough. An example's own pairs would always agree with its label.
 
 High and low examples get equal total weight. Their numbers say little about the other functions, because one found
 pair can show that a side is high, whereas a low side needs several cleared pairs.
@@ -18,6 +18,8 @@ from featurestore.array_types import Floats, Mask
 from featurestore.profiles.function_profiles import AMOUNTS, RESOURCES, SMALL_AMOUNTS
 from featurestore.records.interference_classes import ClassReason
 
+#: A side is predicted only if it is high, or low, with at least this probability.
+MIN_CONFIDENCE: Final = 0.8
 #: The classifier needs this many examples, and the second number each of high and of low ones.
 _MIN_EXAMPLES: Final = 15
 _MIN_PER_LABEL: Final = 3
@@ -25,6 +27,8 @@ _FOLDS: Final = 5
 #: Level of the test of skill, and the number of times that it shuffles the labels.
 _SIGNIFICANCE: Final = 0.01
 _PERMUTATIONS: Final = 1999
+#: At least this share of the examples that cross-validation predicts as high must be high.
+_MIN_PRECISION: Final = 0.5
 #: A function whose side is undecided rarely has more observed pairs, so the examples are limited to as many.
 _MAX_PAIRS: Final = 2
 #: Inverse strength of the penalty on the standardised features.
@@ -40,9 +44,9 @@ class SidePredictions:
         probability: The probability that the side is high, by function.
         abstentions: Why the other functions have no probability.
         accuracy: The share of examples that usage alone gets right in cross-validation, or None if it was not tested.
-            If functions have different kinds of data, it refers to the most frequent kind.
+            If functions have different kinds of data, it refers to the most frequent kind, preferably one with skill.
         n_examples: The number of these examples.
-        has_skill: Whether their usage explains their labels better than chance.
+        has_skill: Whether the classifier has skill with that kind of data.
     """
 
     probability: dict[str, float]
@@ -82,10 +86,12 @@ def predict_side(usage: pd.DataFrame, pairs: pd.DataFrame, labels: dict[str, boo
             abstentions |= dict.fromkeys(group.index, ClassReason.TOO_FEW_EXAMPLES)
             continue
         out_of_fold = _cross_validate(examples.to_numpy(), is_high)
-        accuracy = float(np.mean(out_of_fold == is_high))
-        n_examples = len(examples)
-        had_skill = _has_skill(examples, is_high)
-        if not had_skill:
+        has_skill = _beats_chance(examples, is_high) and _is_precise(out_of_fold, is_high)
+        if has_skill or not had_skill:
+            accuracy = float(np.mean((out_of_fold > 0.5) == is_high))
+            n_examples = len(examples)
+            had_skill = has_skill
+        if not has_skill:
             abstentions |= dict.fromkeys(group.index, ClassReason.NO_SKILL)
             continue
         model = _fit(examples.to_numpy(), evidence.loc[examples.index].to_numpy(), is_high)
@@ -132,15 +138,22 @@ def _fit(usage: Floats, evidence: Floats, is_high: Mask) -> Any:
     return _make_model().fit(features, np.tile(is_high, 2), logisticregression__sample_weight=weight)
 
 
-def _cross_validate(usage: Floats, is_high: Mask) -> Mask:
+def _cross_validate(usage: Floats, is_high: Mask) -> Floats:
+    """Return each example's probability from a model that has not seen it."""
     from sklearn.model_selection import StratifiedKFold, cross_val_predict
 
     n_folds = min(_FOLDS, int(np.bincount(is_high).min()))
     folds = StratifiedKFold(n_folds, shuffle=True, random_state=0)
-    return np.asarray(cross_val_predict(_make_model(), usage, is_high, cv=folds), np.bool_)
+    return np.asarray(cross_val_predict(_make_model(), usage, is_high, cv=folds, method="predict_proba"))[:, 1]
 
 
-def _has_skill(usage: pd.DataFrame, is_high: Mask) -> bool:
+def _is_precise(out_of_fold: Floats, is_high: Mask) -> bool:
+    """With many examples, even a weak link beats chance. If few are high, most predictions of high are then wrong."""
+    is_right = is_high[out_of_fold >= MIN_CONFIDENCE]
+    return bool(is_right.any() and is_right.mean() >= _MIN_PRECISION)
+
+
+def _beats_chance(usage: pd.DataFrame, is_high: Mask) -> bool:
     """Return whether a linear function of usage explains the labels better than it explains shuffled ones.
 
     A test of the cross-validated predictions would have much less power if only a few examples are high.
