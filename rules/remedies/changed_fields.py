@@ -1,5 +1,6 @@
 """List the fields of a pod that a change sets, with their old and their new values."""
 
+import json
 from collections.abc import Iterator
 from typing import Final
 
@@ -28,9 +29,10 @@ def list_edits(transition: Transition, summary: str) -> list[Edit]:
     return edits
 
 
-def identify_change(change: Change) -> tuple[str, ...]:
-    """Return what two changes have in common if they give the same object the same values."""
-    return change.target, *(f"{edit.field}={edit.new}" for edit in change.edits)
+def identify_change(change: Change) -> tuple[str, str]:
+    """Return what two changes have in common if they do the same to the same object."""
+    values = [(edit.field, edit.new) for edit in change.edits]
+    return change.target, json.dumps(change.patch or values or change.summary, sort_keys=True)
 
 
 def name_container(spec: Json, container: str) -> str:

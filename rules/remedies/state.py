@@ -37,7 +37,7 @@ UNCERTAIN_GAIN: Final = 0.5
 STALL_DISCOUNT: Final = 0.5
 #: Puts kills and errors before any loss of time.
 _DISRUPTION_S: Final = 1e12
-#: A request that was advised before is repeated while it is at most this multiple of the usage.
+#: A request that was advised before is repeated while it is at most this multiple of the need.
 _MAX_HEADROOM: Final = 2.0
 _MAX_NAMES: Final = 3
 
@@ -166,17 +166,16 @@ class PlanState:
         actions = [action for action in self.followed_plan if not ids.isdisjoint(action.finding_ids)]
         return [change for action in actions for change in action.changes if not self.is_foreign(change.target)]
 
-    def find_earlier_request(self, workload: str, resource: str, usage: float) -> float | None:
-        """Return the request that the cluster's plan or the last plan advised, if it still suits a pod's usage."""
-        actions = [*self.followed_plan, *(each.action for each in self.kept)]
-        changes = [change for action in actions for change in action.changes if change.target == workload]
+    def find_followed_request(self, workload: str, resource: str, need: float) -> float | None:
+        """Return a pod's request in the `followed_plan`, if that covers its need and is not far above it."""
+        changes = [change for action in self.followed_plan for change in action.changes if change.target == workload]
         requests = filter(None, (change.pod_resources.get(f"{resource}_request") for change in changes))
-        return next((request for request in requests if usage <= request <= _MAX_HEADROOM * usage), None)
+        return next((request for request in requests if need <= request <= _MAX_HEADROOM * need), None)
 
     def round_up_cpu_usage(self, workload: str) -> float:
         """Return a CPU request in cores that covers what a pod of the workload uses while it is busy."""
         cores = self.usage[workload].busy_cores
-        return self.find_earlier_request(workload, "cpu", cores) or round_up(cores)
+        return self.find_followed_request(workload, "cpu", cores) or round_up(cores)
 
     def list_kept_fixes(self, findings: Iterable[Finding]) -> list[KeptAction]:
         """Return the `kept` fixes for some findings, in the order of their plan."""

@@ -289,8 +289,8 @@ def _raise_requests(
         request, limit = read_total(draft.state.next_pod(workload)["spec"], resource)
         if not state.cluster.has_manifest(workload):
             request = max(request, request_then or 0.0)  # An earlier action may have raised it.
-        earlier = state.find_earlier_request(workload, resource, needs[workload] / _MARGIN)
-        amount = min(earlier or round_up_bytes(needs[workload]), limit or float("inf"))
+        followed = state.find_followed_request(workload, resource, needs[workload])
+        amount = min(followed or round_up_bytes(needs[workload]), limit or float("inf"))
         if _MARGIN * request < needs[workload] and request < amount:
             try:
                 if _MARGIN * amount < needs[workload]:

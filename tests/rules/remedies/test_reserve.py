@@ -47,9 +47,11 @@ def test_both_sides_request_their_peaks_and_nobody_gets_a_limit() -> None:
     assert "The owner of batch/hog could also set a memory limit" in action.notes[-1]
 
 
-@pytest.mark.parametrize(("peak_gib", "expected"), [(3.5, "3584Mi"), (3.6, "4Gi")])
+@pytest.mark.parametrize(("peak_gib", "expected"), [(2.5, "3584Mi"), (3.3, "3840Mi")])
 def test_the_service_repeats_a_request_while_it_covers_the_peak(peak_gib: float, expected: str) -> None:
-    findings = Findings(findings=list(list_incident_findings([KILL])))
+    """With a margin of 10 %, a peak of 2.5 GiB would need only 3Gi."""
+    kill = build_kill(victims=[replace(KILL.victims[0], usage=2 * GIB)])
+    findings = Findings(findings=list(list_incident_findings([kill])))
     cluster = build_cluster({"n1": "4", "n2": "4"}, sized(WEB, "n1"), sized(HOG, "n1", requests="1Gi"))
     first = add_plan(findings, cluster, memory_peaks=PEAKS, for_teams=True)
     second = add_plan(findings, cluster, memory_peaks=PEAKS | {WEB: peak_gib * GIB}, for_teams=True, previous=first)

@@ -16,6 +16,7 @@ from tests.support.plan_clusters import (
     build_cluster,
     build_findings,
     container,
+    edited,
     usage,
     workload,
 )
@@ -88,7 +89,8 @@ def test_a_service_on_the_next_node_of_an_own_aggressor_is_not_named() -> None:
     hog = "shop/deployment/hog"
     secret = "bank/deployment/secret"
     nodes = NODES | {"n3": "4"}
-    cluster = build_cluster(nodes, workload(WEB, ["n1", "n2"]), workload(hog, ["n1"]), workload(secret, ["n3"]))
+    unmovable = edited(workload(WEB, ["n1", "n2"]), strategy={"type": "Recreate"})
+    cluster = build_cluster(nodes, unmovable, workload(hog, ["n1"]), workload(secret, ["n3"]))
     findings = replace(build_findings(aggressor=hog), latency_metrics={WEB: "seconds", secret: "seconds"})
     plan = repr(add_plan(findings, cluster, for_teams=True).team_plans)
     assert "would move next to a workload of another namespace" in plan
