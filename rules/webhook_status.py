@@ -12,12 +12,13 @@ from datetime import datetime
 import msgspec
 import pyarrow as pa
 
+from featurestore.findings.ranking import omit_kind
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.verdicts import Reason
 from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
 from pipeline.formats import capitalize
-from pipeline.workload_names import WorkloadName
+from pipeline.workload_names import WorkloadName, replace_names
 from rules.affinity.pod_terms import find_term_obstacle
 from rules.plugins.interference import MIXED_SIZES
 from rules.view.function_arrays import namespace_of
@@ -153,7 +154,7 @@ class _Checker:
             namespace, other, self._namespaces_of(other), self._workloads, self._policy
         )
         if clause and not setting:
-            return WebhookStatus(False, f"The webhook cannot act: {clause}.")
+            return WebhookStatus(False, f"The webhook cannot act: {replace_names(clause, omit_kind)}.")
         obstacles = self._find_obstacles(namespace)
         if setting:
             obstacles[setting] = f"{capitalize(clause)}, or set the Helm value acrossNamespaces to true."

@@ -67,7 +67,8 @@ def print_fixes(story: FixStory, findings: Findings, html: Path | None) -> None:
     _print_problems("A second scan finds", findings)
     print_line()
     print_line(BURSTS_NOTE)
-    slowdowns = [f"{_percent(value)} for {name}" for name, value in story.measure_remaining_slowdowns().items()]
+    remaining = story.measure_remaining_slowdowns()
+    slowdowns = [f"{_percent(value)} for platform/{name}" for name, value in remaining.items()]
     print_line(
         f"A separate check then found {story.count_restarts('shop')} kills, and a slowdown of"
         f" {' and '.join(slowdowns)}."

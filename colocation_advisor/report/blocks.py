@@ -12,7 +12,7 @@ from featurestore.records.problems import Problem
 #: Introduces `ProblemCard.fallback`.
 FALLBACK_LABEL: Final = "Fallback"
 #: The cells that say nothing unless another cell of their column differs.
-_EMPTY_CELLS: Final = frozenset({"", "-", "0", "Not predicted", "Not known"})
+_EMPTY_CELLS: Final = frozenset({"", "-", "Not predicted", "Not known"})
 
 
 @dataclass(frozen=True)
@@ -85,10 +85,19 @@ class Table:
 
     def drop_empty_columns(self) -> Self:
         """Return the table without the columns in which every row has zero or no value."""
-        columns = enumerate(zip(*self.rows, strict=True))
-        shown = [position for position, cells in columns if not _EMPTY_CELLS.issuperset(cells)]
+        shown = list_filled_columns(self.headers, self.rows)
         headers = [self.headers[column] for column in shown]
         return replace(self, headers=headers, rows=[[row[column] for column in shown] for row in self.rows])
+
+
+def list_filled_columns(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> list[int]:
+    """Return the positions of the columns in which some row has a value. In a numeric column, zero is none."""
+    filled = []
+    for position, header in enumerate(headers):
+        empty = _EMPTY_CELLS | {"0"} if header.startswith("#") else _EMPTY_CELLS
+        if any(row[position] not in empty for row in rows):
+            filled.append(position)
+    return filled
 
 
 @dataclass(frozen=True)

@@ -49,8 +49,13 @@ def outline_action(action: Action, names: Names, detail: Detail, days: float) ->
         blocks += _describe_warnings(action)
         blocks += _describe_trial(action, names, detail)
         blocks += _describe_changes(action, names, detail)
-    elif action.changes:
-        blocks.append(_refer_to_changes(action))
+    else:
+        # The table of the changes can be applied by itself, so their risks must be shown or mentioned.
+        shows_risks = detail is Detail.GAIN_AND_COST
+        if shows_risks:
+            blocks += _describe_risks(action)
+        if action.changes:
+            blocks.append(_refer_to_changes(action, hidden_risks=0 if shows_risks else len(action.risks)))
     if detail is Detail.EVERYTHING:
         blocks += _describe_undo(action.changes)
         blocks += [Item("Rejected", reason) for reason in action.rejected]
@@ -66,7 +71,7 @@ def outline_action_page(action: Action, names: Names, days: float) -> list[Secti
     blocks: list[Block] = list(tabulate_edits([action], names))
     blocks += [Item("Change", _summarize_change(change, names)) for change in pasted if not change.edits]
     blocks += _describe_cost(action, names)
-    blocks += [RiskItem("Risk", risk) for risk in action.risks]
+    blocks += _describe_risks(action)
     if pasted:
         blocks.append(Patch([*(f"{change.command} &&" for change in pasted[:-1]), pasted[-1].command]))
     blocks += _describe_changes(replace(action, changes=action.changes[len(pasted) :]), names, Detail.EVERYTHING)
@@ -107,7 +112,11 @@ def _describe_reason(action: Action) -> Item:
 
 def _describe_warnings(action: Action) -> list[Item]:
     """The risks come last, so that they stand directly above the commands."""
-    return [*(Item("Note", note) for note in action.notes), *(RiskItem("Risk", risk) for risk in action.risks)]
+    return [*(Item("Note", note) for note in action.notes), *_describe_risks(action)]
+
+
+def _describe_risks(action: Action) -> list[Item]:
+    return [RiskItem("Risk", risk) for risk in action.risks]
 
 
 def _compare_options(action: Action, days: float) -> Iterator[Table]:
@@ -233,8 +242,9 @@ def _summarize_change(change: Change, names: Names) -> str:
     return f"{target}: {change.summary}"
 
 
-def _refer_to_changes(action: Action) -> Item:
-    text = f"The whole report shows the {count_noun(len(action.changes), 'change')} to make."
+def _refer_to_changes(action: Action, hidden_risks: int) -> Item:
+    risks = f", and {count_noun(hidden_risks, 'risk')} to read first" if hidden_risks else ""
+    text = f"The whole report shows the {count_noun(len(action.changes), 'change')} to make{risks}."
     managers = {change.manager for change in action.changes if change.manager}
     if managers:
         text += f" This involves {join_names(sorted(managers), _MAX_MANAGERS)}."

@@ -146,7 +146,8 @@ def reserve_bytes(draft: Draft, workload: str, resource: str, amount: float) -> 
         )
     summary = f"{resource} request of at least {format_quantity(amount)} for the whole pod"
     if state.cluster.has_manifest(workload):
-        summary = f"{resource} request {format_quantity(old)} → {format_quantity(new)} for the container {name}"
+        step = f"{format_amount(resource, old)} → {format_quantity(new)}"
+        summary = f"{resource} request {step} for the container {name}"
     return _add(draft, Transition(state, workload, request=ContainerRequest(name, resource, new)), summary)
 
 
@@ -167,7 +168,7 @@ def _change_memory(state: PlanState, workload: str, container: str, memory: Amou
     group = "containers" if is_regular else "initContainers"
     summary = f"memory limit {format_amount(MEMORY, old.limit)} → {format_quantity(memory.limit)}"
     if memory.request != old.request:
-        summary += f" and request {format_quantity(old.request)} → {format_quantity(memory.request)}"
+        summary += f" and request {format_amount(MEMORY, old.request)} → {format_quantity(memory.request)}"
     request = ContainerRequest(container, MEMORY, memory.request, memory.limit, group)
     return Transition(state, workload, request=request), f"{summary} for the container {container}"
 

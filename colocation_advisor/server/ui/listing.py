@@ -10,6 +10,7 @@ from datetime import datetime
 from typing import Any, Final, NamedTuple
 from xml.etree.ElementTree import Element
 
+from colocation_advisor.report.blocks import list_filled_columns
 from colocation_advisor.report.html import build_table
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.plots import render_meter
@@ -123,19 +124,22 @@ def render_details(context: Context, *listings: Listing) -> Content:
 
 
 def render_listing(context: Context, listing: Listing) -> Element:
-    """Render the rows that the URL selects."""
+    """Render the rows that the URL selects, without the columns that are empty in the whole listing."""
     section = element("section", "", element("h2", "", listing.title))
     rows = [row for row in listing.rows if _matches(row, context.query)]
     if not rows:
         section.append(element("p", "quiet", "No row matches the filters." if listing.rows else listing.empty))
         return section
+    columns = list_filled_columns(listing.headers, [[cell.text for cell in row] for row in listing.rows])
+    headers = [listing.headers[column] for column in columns]
+    rows = [[row[column] for column in columns] for row in rows]
     state = context.query if context.query.get("table") == listing.title else {}
     order = state.get("sort", "")
-    rows = _sort(rows, listing.headers, order)
+    rows = _sort(rows, headers, order)
     offset = min(parse_count(state, "offset", 0), len(rows) - 1)
     shown = rows[offset : offset + listing.page_size]
     cells = [[_render_cell(context, cell) for cell in row] for row in shown]
-    table = build_table(listing.title, listing.headers, cells)
+    table = build_table(listing.title, headers, cells)
     for header in table.findall(".//th"):
         _make_sortable(context, listing, header, order)
     section.append(table)

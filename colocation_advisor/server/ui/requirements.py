@@ -129,7 +129,7 @@ def _list_regions(context: Context) -> Listing:
     ]
     headers = (
         "Job",
-        "#Region",
+        "Region",
         "State",
         "Health",
         "#Checkpoint",

@@ -91,7 +91,7 @@ def test_output_goes_from_harm_to_a_proven_fix(demo_run: DemoRun) -> None:
     for amount in ("2304Mi", "3584Mi", "250m"):  # The plan, the applied command and the receipt agree.
         assert re.search(f"Fix: .*{amount}.*={amount}.*Proof: .*{amount}", text, re.DOTALL)
     # The recorder measured 8.14 % and -0.67 %.
-    assert "0 kills, and a slowdown of +8 % for query and -1 % for web" in text
+    assert "0 kills, and a slowdown of +8 % for platform/query and -1 % for platform/web" in " ".join(text.split())
 
 
 def test_verbose_output_adds_the_details(

@@ -3,10 +3,11 @@
 from collections.abc import Callable
 
 import pytest
+from msgspec.structs import replace
 
 from colocation_advisor.report.html import render_report
 from colocation_advisor.report.markdown import render_markdown
-from colocation_advisor.report.plan_outline import tabulate_edits
+from colocation_advisor.report.plan_outline import Detail, outline_action, tabulate_edits
 from colocation_advisor.report.terminal import render_details, render_summary
 from featurestore.records.finding_parts import Action, ActionKind, BaselineCheck, Change, Edit, SideEffect
 from featurestore.records.findings import Findings, Neighbours, NotAssessed
@@ -82,3 +83,9 @@ def test_the_table_has_the_present_value_if_a_hidden_step_sets_the_same_field() 
     plan = [raise_request("100m", "250m"), raise_request("250m", "500m")]
     [table] = tabulate_edits(plan[1:], {}, plan=plan)
     assert table.rows == [("web", "CPU request", "100m", "500m")]
+
+
+@pytest.mark.parametrize("detail", Detail)
+def test_an_action_shows_its_risk_or_says_that_it_has_one(detail: Detail) -> None:
+    step = outline_action(replace(ACTION, risks=["Rollouts will stall."]), {}, detail, days=1.0)
+    assert ("1 risk to read first" if detail is Detail.TITLE else "Rollouts will stall.") in repr(step)
