@@ -255,7 +255,11 @@ def list_problems(findings: Findings, selected: Iterable[Finding]) -> list[Probl
 
 
 def link_actions(findings: Findings) -> Findings:
-    """Give each problem its restraint, or else the fix or the advice for its most urgent finding that has one."""
+    """Give each problem its restraint, or else its first own fix, so that a new worst victim does not change it.
+
+    An action is the *own* action of the first problem that it helps. A problem without an own fix gets the fix or the
+    advice for its most urgent finding that has one.
+    """
     positions = defaultdict[str, list[int]](list)
     for position, action in enumerate(findings.plan):
         for name in action.finding_ids:
@@ -269,9 +273,12 @@ def link_actions(findings: Findings) -> Findings:
         return action.kind is ActionKind.RESTRAIN, action.is_fix
 
     problems = []
+    owned: set[int] = set()
     for problem in findings.problems:
-        planned = (position for name in problem.findings for position in positions[name])
-        problems.append(replace(problem, action=max(planned, key=rank, default=None)))
+        planned = [position for name in problem.findings for position in positions[name]]
+        own_fixes = sorted(position for position in set(planned) - owned if findings.plan[position].is_fix)
+        owned.update(planned)
+        problems.append(replace(problem, action=max([*own_fixes, *planned], key=rank, default=None)))
     return replace(findings, problems=problems)
 
 

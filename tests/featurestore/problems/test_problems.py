@@ -5,8 +5,8 @@ from datetime import datetime, timedelta
 import pytest
 from msgspec.structs import replace
 
-from featurestore.problems.grouping import add_problems, join_findings
-from featurestore.records.finding_parts import OriginState, Severity, SlowRevision
+from featurestore.problems.grouping import add_problems, join_findings, link_actions
+from featurestore.records.finding_parts import Action, ActionKind, Change, OriginState, Severity, SlowRevision
 from featurestore.records.findings import (
     Dependency,
     Findings,
@@ -53,6 +53,16 @@ def test_a_culprit_has_one_problem_for_each_kind_of_resource() -> None:
         (["ci"], [WEB]),
     ]
     assert problems[0].id == group(PAIR)[0].id
+
+
+@pytest.mark.parametrize("victims", [["web", "api", "login"], ["api", "web", "login"], ["login", "api", "web"]])
+def test_a_problem_keeps_its_first_own_fix_whoever_is_its_worst_victim(victims: list[str]) -> None:
+    """The first step was planned for another problem, and happens to help one of the victims."""
+    [problem] = group(PAIR)
+    problems = [replace(problem, findings=["other"]), replace(problem, findings=victims)]
+    fix = Action(kind=ActionKind.RAISE_REQUEST, title="", reason="", victims=[], changes=[Change(WEB, "")])
+    plan = [replace(fix, finding_ids=ids) for ids in (["other", "login"], ["web"], ["api"])]
+    assert [each.action for each in link_actions(Findings(problems=problems, plan=plan)).problems] == [0, 1]
 
 
 def test_services_that_slow_down_together_are_one_problem_with_their_suspect() -> None:
