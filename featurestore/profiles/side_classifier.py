@@ -27,8 +27,9 @@ _FOLDS: Final = 5
 #: Level of the test of skill, and the number of times that it shuffles the labels.
 _SIGNIFICANCE: Final = 0.01
 _PERMUTATIONS: Final = 1999
-#: At least this share of the examples that cross-validation predicts as high must be high.
+#: In cross-validation, the predictions of a high side need this precision and this recall.
 _MIN_PRECISION: Final = 0.5
+_MIN_RECALL: Final = 0.5
 #: A function whose side is undecided rarely has more observed pairs, so the examples are limited to as many.
 _MAX_PAIRS: Final = 2
 #: Inverse strength of the penalty on the standardised features.
@@ -86,7 +87,7 @@ def predict_side(usage: pd.DataFrame, pairs: pd.DataFrame, labels: dict[str, boo
             abstentions |= dict.fromkeys(group.index, ClassReason.TOO_FEW_EXAMPLES)
             continue
         out_of_fold = _cross_validate(examples.to_numpy(), is_high)
-        has_skill = _beats_chance(examples, is_high) and _is_precise(out_of_fold, is_high)
+        has_skill = _beats_chance(examples, is_high) and _predicts_well(out_of_fold, is_high)
         if has_skill or not had_skill:
             accuracy = float(np.mean((out_of_fold > 0.5) == is_high))
             n_examples = len(examples)
@@ -147,10 +148,11 @@ def _cross_validate(usage: Floats, is_high: Mask) -> Floats:
     return np.asarray(cross_val_predict(_make_model(), usage, is_high, cv=folds, method="predict_proba"))[:, 1]
 
 
-def _is_precise(out_of_fold: Floats, is_high: Mask) -> bool:
-    """With many examples, even a weak link beats chance. If few are high, most predictions of high are then wrong."""
-    is_right = is_high[out_of_fold >= MIN_CONFIDENCE]
-    return bool(is_right.any() and is_right.mean() >= _MIN_PRECISION)
+def _predicts_well(out_of_fold: Floats, is_high: Mask) -> bool:
+    """A weak link or a few unusual examples can beat chance, although most predictions would then be wrong."""
+    is_predicted = out_of_fold >= MIN_CONFIDENCE
+    n_right = np.sum(is_predicted & is_high)
+    return bool(n_right >= _MIN_PRECISION * is_predicted.sum() and n_right >= _MIN_RECALL * is_high.sum())
 
 
 def _beats_chance(usage: pd.DataFrame, is_high: Mask) -> bool:

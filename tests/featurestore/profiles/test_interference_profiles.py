@@ -171,6 +171,16 @@ def test_three_noisy_functions_can_show_skill(noisy, has_skill):
 
 
 @pytest.mark.slow
+def test_nothing_is_predicted_if_usage_explains_only_a_minority_of_the_noisy_functions():
+    """Four of ten noisy functions use more CPU, and none of 50 quiet ones. The chance of that is 0.04 %."""
+    usage = pd.DataFrame(np.nan, map(str, range(61)), [*AMOUNTS, *RESOURCES])
+    usage = usage.assign(cpu_cores=np.where(np.arange(61) < 4, 4.0, 1.0), source="measured")
+    pairs = pd.DataFrame({"probability": [], "effective_overlaps": []})
+    side = predict_side(usage, pairs, {str(rank): rank < 10 for rank in range(60)})
+    assert side.abstentions == {"60": "no_skill"}
+
+
+@pytest.mark.slow
 def test_reports_the_cross_validated_accuracy():
     """Two of 40 functions use as much CPU as the other class."""
     pairs, usage = build_cluster([4, 1, *np.tile([1, 4], 19)])
