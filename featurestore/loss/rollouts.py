@@ -33,6 +33,8 @@ _MIN_RISE: Final = math.log(1.15)
 _CLEAR_RISE: Final = math.log(1.1)
 #: Two windows are comparable if no column differs by more than this.
 _CALIPERS: Final = {"log_pod_rate": 0.2, "log_total_rate": 0.2, "neighbour_load": 0.15, "waiting": 0.05}
+#: Added CPU time explains this multiple of itself in added latency, because requests also queue.
+_QUEUEING: Final = 2.0
 _MATCHES: Final = 5
 #: Without a node that ran both revisions, it takes this many nodes to rule out that the new ones are slower.
 _MIN_NEW_NODES: Final = 3
@@ -40,7 +42,9 @@ _MIN_NEW_NODES: Final = 3
 _CHANCE_SHARE: Final = 0.02
 #: The size of a node whose capacity is unknown. A small one makes the matching strict.
 _ASSUMED_CORES: Final = 2.0
-_WAITS: Final = ["cpu_pressure", "io_pressure", "memory_pressure", "throttled_ratio", "node_steal_ratio"]
+#: A pod that needs more CPU time has more of the first kinds of waiting, even next to the same neighbours.
+_CPU_WAITS: Final = ["cpu_pressure", "throttled_ratio"]
+_OTHER_WAITS: Final = ["io_pressure", "memory_pressure", "node_steal_ratio"]
 
 
 def find_slow_revisions(
@@ -75,11 +79,11 @@ def find_slow_revisions(
             comparison = _compare_revisions(_describe_conditions(nearby, workload), rollout)
             if comparison is None:
                 continue
-            old_s, new_s, needs_more_cpu = comparison
-            others = _Others(nearby, rollouts_of, calls)
-            # Waiting for a backend takes no CPU time.
-            if not needs_more_cpu and others.have_slowed(workload, rollout, math.log(new_s / old_s)):
+            added_s = _attribute_delay(comparison, _Others(nearby, rollouts_of, calls), workload, rollout)
+            if not added_s:
                 continue
+            old_s = comparison.old_s
+            new_s = old_s + added_s
             end_s = _find_end(own[own["start_s"] < limit_s], rollout, rollouts, math.sqrt(old_s * new_s))
             start, end = (datetime.fromtimestamp(at, UTC) for at in (rollout.start_s, end_s))
             revisions.append(SlowRevision(workload, rollout.revision, start, end, old_s, new_s))
@@ -139,26 +143,38 @@ def _describe_conditions(windows: pa.Table, workload: str) -> pd.DataFrame:
     rows["neighbour_load"] = cores / capacity
     rows["log_pod_rate"] = np.log(rate)
     rows["log_total_rate"] = np.log(rate.groupby(rows["start_s"]).transform("sum"))
-    rows["waiting"] = rows[_WAITS].sum(axis=1)
+    rows["waiting"] = rows[_CPU_WAITS + _OTHER_WAITS].sum(axis=1)
     if CLAIM_COLUMN in rows:
         rows = rows[rows[CLAIM_COLUMN] & Claim.INCIDENT.value == 0]
     return rows[rows[list(_CALIPERS)].abs().lt(np.inf).all(axis=1)]
 
 
 class _Comparison(NamedTuple):
-    """The typical latency of both revisions under the same conditions, and the result of `_needs_more_cpu`."""
+    """A typical request to two revisions under the same conditions.
+
+    Attributes:
+        old_s: The latency of the old revision.
+        added_s: How much longer the new revision takes.
+        is_lasting: Whether that difference stays.
+        added_cpu_s: The result of `_measure_added_cpu`.
+    """
 
     old_s: float
-    new_s: float
-    needs_more_cpu: bool
+    added_s: float
+    is_lasting: bool
+    added_cpu_s: float
 
 
 def _compare_revisions(rows: pd.DataFrame, rollout: Rollout) -> _Comparison | None:
-    """Return None unless the new revision is clearly slower, and stays slower or keeps needing more CPU time."""
+    """Return None unless the new revision is clearly slower."""
     old, new = _split_revisions(rows, rollout)
     # A lower request loses CPU to the same neighbours, which only pressure metrics would show.
     if new["cpu_request_cores"].max() < old["cpu_request_cores"].min():
         return None
+    without_cpu_waits = _split_revisions(rows.assign(waiting=rows[_OTHER_WAITS].sum(axis=1)), rollout)
+    if added_cpu_s := _measure_added_cpu(*without_cpu_waits):
+        # Waiting for a CPU is then an effect of the rollout. The slower the revision, the fewer windows would match.
+        old, new = without_cpu_waits
     new = _match_windows(old, new)
     if min(part.groupby("start_s")["seconds"].max().sum() for part in (old, new)) < _MIN_COMPARED_S:
         return None
@@ -166,8 +182,20 @@ def _compare_revisions(rows: pd.DataFrame, rollout: Rollout) -> _Comparison | No
         return None
     new_s = math.exp(new["log_latency"].median())
     old_s = new_s / math.exp(new["rise"].median())
-    needs_more_cpu = _needs_more_cpu(old, new, new_s - old_s)
-    return _Comparison(old_s, new_s, needs_more_cpu) if needs_more_cpu or _is_lasting(new) else None
+    return _Comparison(old_s, new_s - old_s, _is_lasting(new), added_cpu_s)
+
+
+def _attribute_delay(comparison: _Comparison, others: "_Others", workload: str, rollout: Rollout) -> float:
+    """Return the part of a request's added time that the revision caused, and not a warm-up or a shared backend."""
+    old_s, added_s, is_lasting, added_cpu_s = comparison
+    # Waiting for a backend takes no CPU time.
+    from_cpu_s = _QUEUEING * added_cpu_s
+    if from_cpu_s >= added_s:
+        return added_s
+    if is_lasting and not others.have_slowed(workload, rollout, math.log1p(added_s / old_s)):
+        return added_s
+    # Something else may have caused most of the delay. The CPU time still counts if it would double the latency.
+    return from_cpu_s if from_cpu_s >= old_s else 0.0
 
 
 def _match_windows(old: pd.DataFrame, new: pd.DataFrame, column: str = "log_latency") -> pd.DataFrame:
@@ -210,14 +238,14 @@ def _is_lasting(new: pd.DataFrame) -> bool:
     return bool(np.median(by_time) >= _MIN_RISE and min(first, middle, last) >= _CLEAR_RISE and not is_fading)
 
 
-def _needs_more_cpu(old: pd.DataFrame, new: pd.DataFrame, added_s: float) -> bool:
-    """Return whether the new revision lastingly spends at least half of a request's added time on the CPU."""
+def _measure_added_cpu(old: pd.DataFrame, new: pd.DataFrame) -> float:
+    """Return the CPU seconds that the new revision adds to a request, or 0 unless the rise is clear and lasting."""
     old, new = (rows.assign(log_cores=np.log(rows["cpu_cores"].where(rows["cpu_cores"] > 0))) for rows in (old, new))
     new = _match_windows(old, new, "log_cores")
     new["rise"] -= _CALIPERS["log_pod_rate"]  # A match can have that much less traffic.
     added_cores = new["cpu_cores"] * (1 - np.exp(-new["rise"]))
     added_cpu_s = added_cores / np.exp(new["log_pod_rate"])
-    return _is_lasting(new) and bool(added_cpu_s.median() >= added_s / 2)
+    return float(added_cpu_s.median()) if _is_lasting(new) else 0.0
 
 
 def _list_callers(workloads: Collection[str], calls: Collection[tuple[str, str]]) -> set[str]:
