@@ -4,6 +4,7 @@ import base64
 import hashlib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from importlib import resources
 from itertools import accumulate
 from typing import Final
@@ -49,6 +50,7 @@ from featurestore.problems.titles import describe_effect, describe_size
 from featurestore.records.finding_parts import Action, LostTime
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import HOURLY_LOSS
+from featurestore.records.incidents import Incident
 from featurestore.records.problems import Problem
 from featurestore.records.verdicts import Reason, Verdict
 from featurestore.store.timelines import Timeline
@@ -243,11 +245,13 @@ def _render_findings(findings: Findings, plots: Plots, node_map: NodeMap | None,
     outline = outline_report(findings, MAX_ROWS, MAX_ROWS)
     names = shorten_names(findings)
     page = element("div", "findings", element("p", "result", outline.headline))
+    blocks = [block for section in outline.sections for block in section.blocks]
+    locate = partial(_locate_harm, [block.incident for block in blocks if isinstance(block, IncidentStory)])
     map_position = 2
     for section in outline.sections:
         if cards := [block for block in section.blocks if isinstance(block, ProblemCard)]:
             page.append(fold_problems(list(map(render_block, section.blocks)), count_leading(cards, TOP_PROBLEMS)))
-            page.extend(list(render_problem_timeline(findings, cards, loss, names, _locate_card)))
+            page.extend(list(render_problem_timeline(findings, cards, loss, names, locate)))
             map_position = len(page)
             continue
         page.append(render_section(section))
@@ -263,7 +267,13 @@ def _render_findings(findings: Findings, plots: Plots, node_map: NodeMap | None,
     return page
 
 
-def _locate_card(problem: Problem, _: Span | None) -> str:
+def _locate_harm(shown: Sequence[Incident], problem: Problem, span: Span | None) -> str:
+    """Link to the chart of a problem's incident at that time if the report has one, and otherwise to its card."""
+    if span:
+        since, until = span
+        for incident in shown:
+            if incident.id in problem.incidents and incident.start <= until and incident.last_seen >= since:
+                return f"#incident-{incident.id}"
     return f"#problem-{problem.id}"
 
 
@@ -330,7 +340,8 @@ def render_block(block: Block) -> Element:
         case IncidentStory():
             title = element("h2", "", _name_story(block))
             figure = render_incident(block.incident, block.names)
-            return element("article", "panel incident", title, element("p", "", block.text), figure)
+            story = element("p", "", block.text)
+            return element("article", "panel incident", title, story, figure, id=f"incident-{block.incident.id}")
         case RiskItem():
             return element("p", "risk", element("strong", "", f"{block.label}: "), block.text)
         case Item():

@@ -79,6 +79,10 @@ LOSS_NAMES: Final = {
 }
 #: A range was slower if its mean latency is this much above the usual one.
 _MIN_SLOWDOWN: Final = 0.1
+#: The first sentence also names each further problem with this share of the delay. A rollout needs less, because it
+#: gets only the delay that the other causes leave, and makes those hurt more.
+_MIN_NAMED_SHARE: Final = 0.2
+_MIN_ROLLOUT_SHARE: Final = 0.1
 #: The usual latency is the median of the means of such blocks, so that an earlier incident does not raise it.
 #: A short history has shorter blocks, so that there are this many.
 _BLOCK_S: Final = 600
@@ -362,12 +366,14 @@ def _build_breakdown(
         owners = (problems.get(each.problem_id) for each in by_key[main_cause] if each.is_consequence)
         related = next(filter(None, owners), None) or find_coinciding_problem(cluster, latency.slow_periods)
     reason = ""
+    main = None
     if main_cause == _UNEXPLAINED:
         reason = "mainly for an unknown reason"
     elif main_cause:
         # A backend is only inferred from services that slow down together.
         certainty = "possibly" if related or latency.step or main_cause == Cause.SHARED_BACKEND else "mainly"
-        reason = f"{certainty} because of {_name_main_cause(by_key[main_cause], latency, names)}"
+        main = _find_costliest(by_key[main_cause])
+        reason = f"{certainty} because of {_name_main_cause(main, latency, names)}"
     measured = latency.measured
     name = names[latency.workload]
     failures = _describe_failures(answer, latency, names)
@@ -377,8 +383,9 @@ def _build_breakdown(
         sentence = f"{name} {', and '.join(filter(None, [failures, _describe_latency(latency, reason)]))}"
     if latency.step and latency.is_slower:
         sentence += f"; {latency.step}"
-    if main_cause and (rollout := _describe_rollout(answer.all_causes, sum(lost_s.values()), names)):
-        sentence += f"; {rollout}"
+    certain = [each for key, group in by_key.items() if key not in _MAY_BE_INHERITED for each in group]
+    for clause in _describe_further_causes(certain, main, sum(lost_s.values()), names):
+        sentence += f"; {clause}"
     summary = f"From {format_period(measured.since, measured.until)}, {sentence}."
     if related:
         summary += f" {_describe_related(related, latency.workload, names)}"
@@ -418,15 +425,22 @@ def _find_shared_cause(problem: Problem) -> Cause:
     return Cause.UNEXPLAINED if problem.cause is Cause.DEPENDENCY else problem.cause
 
 
-def _describe_rollout(findings: Sequence[Finding], total_s: float, names: Mapping[str, str]) -> str:
-    """Return a clause on a slow revision that is not the main cause, or "". It also makes other causes hurt more."""
+def _describe_further_causes(
+    findings: Sequence[Finding], main: Finding | None, total_s: float, names: Mapping[str, str]
+) -> Iterator[str]:
+    """Yield a clause on each problem that caused a large share of the delay, except that of the `main` finding."""
     costs = _sum_by_problem(findings)
-    for finding in findings:
-        cost_s = costs[finding.problem_id]
-        if finding.root_cause is Cause.ROLLOUT and _MIN_SLOWDOWN * total_s <= cost_s < max(costs.values()):
-            workload = finding.path[-1] if isinstance(finding, Dependency) else finding.victim
-            return f"a rollout of {names[workload]} caused {format_share(cost_s / total_s)} of the delay"
-    return ""
+    named = set()
+    if main:
+        costs.pop(main.problem_id, None)
+        named.add(_name_cause(main, names))
+    for problem_id in sorted(costs, key=costs.__getitem__, reverse=True):
+        worst = _find_costliest([each for each in findings if each.problem_id == problem_id])
+        min_share = _MIN_ROLLOUT_SHARE if worst.root_cause is Cause.ROLLOUT else _MIN_NAMED_SHARE
+        name = _name_cause(worst, names)
+        if costs[problem_id] > min_share * total_s and name not in named:
+            named.add(name)
+            yield f"{format_share(costs[problem_id] / total_s)} of the delay came from {name}"
 
 
 def _describe_related(problem: Problem, workload: str, names: Mapping[str, str]) -> str:
@@ -437,10 +451,13 @@ def _describe_related(problem: Problem, workload: str, names: Mapping[str, str])
     return f"Possibly related, because it began and ended at the same times: {event}"
 
 
-def _name_main_cause(findings: Sequence[Finding], latency: RangeLatency, names: Mapping[str, str]) -> str:
-    """Name the problem that cost most among some findings of one kind."""
+def _find_costliest(findings: Sequence[Finding]) -> Finding:
+    """Return the worst finding of the problem that cost most."""
     costs = _sum_by_problem(findings)
-    worst = max(findings, key=lambda finding: (costs[finding.problem_id], finding.request_s))
+    return max(findings, key=lambda finding: (costs[finding.problem_id], finding.request_s or 0.0))
+
+
+def _name_main_cause(worst: Finding, latency: RangeLatency, names: Mapping[str, str]) -> str:
     if isinstance(worst, Dependency):
         return f"its calls: {describe_path(worst, names)}"
     if worst.cause is Cause.UNEXPLAINED:

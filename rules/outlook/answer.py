@@ -136,6 +136,9 @@ def _find_blind_spot(turn: Turn, missing_history: str) -> str:
 
 
 def _list_notes(turn: Turn) -> Iterator[str]:
+    identity = turn.member.evaluation.request.identity
+    if identity.is_function:
+        yield f"The pod runs the function {identity.name}."
     most = turn.placement.most
     if not most.any():
         return

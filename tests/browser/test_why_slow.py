@@ -84,6 +84,16 @@ def test_loss_without_minutes_is_prorated_up_to_the_excess_of_the_range(store, o
     assert any("by the hour" in note for note in breakdown.notes) == any(expected_s)
 
 
+def test_the_first_sentence_names_a_second_large_cause(url):
+    # In each minute, the Job added 48 s and the rollout 24 s. 12 and 58 minutes make 576 s and 1,392 s.
+    both, mostly_rollout = (
+        httpx.get(f"{url}/v1/findings", params=ask(since, "16:00")).json()["breakdown"]["summary"]
+        for since in ("12:00", "12:10")
+    )
+    assert re.search("because of the rollout.*; 29 % of the delay came from ml/reindex", both)
+    assert "reindex" not in mostly_rollout
+
+
 def test_without_earlier_data_the_fastest_quarter_gives_the_usual_latency(store):
     since = START.to_pydatetime()
     period = Period(since, since + 6 * HOUR)
@@ -114,6 +124,14 @@ def test_the_report_on_a_range_begins_with_its_latency_and_the_time_before(store
     chart = (tmp_path / "report.html").read_text(encoding="utf-8").partition("<article")[0]
     assert re.findall(r'class="time"[^>]*>([^<]+)', chart) == ["Jan 5 11:30", "11:40", "11:50", "12:00"]
     assert 'class="busy" x="76.9%"' in chart  # 30 of the 39 minutes between the first and the last window
+
+
+def test_the_timeline_of_the_report_links_to_the_incident_or_else_to_the_problem(store, tmp_path):
+    run_command(store.path.parent, "findings", f"--html={tmp_path / 'report.html'}")
+    page = (tmp_path / "report.html").read_text(encoding="utf-8")
+    links = re.findall(r'href="#([^"]+)"[^>]*><rect[^>]*><title>2026-01-05 (\d+)', page)
+    assert {hour: target.partition("-")[0] for target, hour in links} == {"12": "incident", "15": "problem"}
+    assert all(f'id="{target}"' in page for target, _ in links)
 
 
 @needs_chromium

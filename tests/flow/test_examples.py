@@ -22,7 +22,7 @@ EXPECTED = {
     "slow-service": r"(?s)took 70 ms per request against the usual\s30 ms .* because of ml/reindex.*latency\s+\(30",
     "release": r"(?s)Risky: 2 of 3.*batch/report.*kind: Deployment.*NotIn.*memory: 832Mi",
     "profiles": r"shop/transcode .*cpu",
-    "affinity": r"(?s)Best nodes[^\n]*\n  node-1.*podAntiAffinity.*transcode",
+    "affinity": r"(?s)runs the function shop/thumbnail.*Best nodes[^\n]*\n  node-1.*podAntiAffinity.*transcode",
     "hardware-intents": r"(?s)edge: 9.*250m",
     "host-constraints": r"clicks-0 .*node-1",
     "disks": r"data-web-0 -> ssd-a",
