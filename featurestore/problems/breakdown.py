@@ -79,7 +79,7 @@ LOSS_NAMES: Final = {
 }
 #: A range was slower if its mean latency is this much above the usual one.
 _MIN_SLOWDOWN: Final = 0.1
-#: The first sentence also names each further problem with this share of the delay. A rollout needs less, because it
+#: The first sentence also names each further cause with this share of the delay. A rollout needs less, because it
 #: gets only the delay that the other causes leave, and makes those hurt more.
 _MIN_NAMED_SHARE: Final = 0.2
 _MIN_ROLLOUT_SHARE: Final = 0.1
@@ -428,19 +428,18 @@ def _find_shared_cause(problem: Problem) -> Cause:
 def _describe_further_causes(
     findings: Sequence[Finding], main: Finding | None, total_s: float, names: Mapping[str, str]
 ) -> Iterator[str]:
-    """Yield a clause on each problem that caused a large share of the delay, except that of the `main` finding."""
-    costs = _sum_by_problem(findings)
-    named = set()
+    """Yield a clause on each cause with a large share of the delay, outside the problem of the `main` finding."""
+    by_name = defaultdict[str, list[Finding]](list)
+    for finding in findings:
+        if main is None or finding.problem_id != main.problem_id:
+            by_name[_name_cause(finding, names)].append(finding)
     if main:
-        costs.pop(main.problem_id, None)
-        named.add(_name_cause(main, names))
-    for problem_id in sorted(costs, key=costs.__getitem__, reverse=True):
-        worst = _find_costliest([each for each in findings if each.problem_id == problem_id])
-        min_share = _MIN_ROLLOUT_SHARE if worst.root_cause is Cause.ROLLOUT else _MIN_NAMED_SHARE
-        name = _name_cause(worst, names)
-        if costs[problem_id] > min_share * total_s and name not in named:
-            named.add(name)
-            yield f"{format_share(costs[problem_id] / total_s)} of the delay came from {name}"
+        by_name.pop(_name_cause(main, names), None)
+    for name, group in by_name.items():
+        cost_s = sum(finding.request_s or 0.0 for finding in group)
+        min_share = _MIN_ROLLOUT_SHARE if group[0].root_cause is Cause.ROLLOUT else _MIN_NAMED_SHARE
+        if cost_s > min_share * total_s:
+            yield f"{format_share(cost_s / total_s)} of the delay came from {name}"
 
 
 def _describe_related(problem: Problem, workload: str, names: Mapping[str, str]) -> str:
