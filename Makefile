@@ -89,8 +89,9 @@ accuracy: $(INSTALLED_DEV)
 	@$(BIN)/python -m benchmarks.accuracy $(ARGS)
 
 # These tests often wait for servers and child processes, so they use more workers.
+# By default, the files with the fewest tests would run last. Those wait longest, and would leave the cores idle.
 test-slow: $(INSTALLED_DEV)
-	$(PYTEST) -m "slow or external" -n 4 --ignore tests/cluster --ignore tests/e2e --ignore tests/spark
+	$(PYTEST) -m "slow or external" -n 4 --no-loadscope-reorder --ignore tests/cluster --ignore tests/e2e --ignore tests/spark
 
 test-cluster: $(INSTALLED_KUBERNETES) $(INSTALLED_DEV)
 	COLOCATION_CLUSTER_TESTS=1 $(PYTEST) tests/cluster
