@@ -33,8 +33,6 @@ _MIN_RISE: Final = math.log(1.15)
 _CLEAR_RISE: Final = math.log(1.1)
 #: Two windows are comparable if no column differs by more than this.
 _CALIPERS: Final = {"log_pod_rate": 0.2, "log_total_rate": 0.2, "neighbour_load": 0.15, "waiting": 0.05}
-#: Added CPU time explains this multiple of itself in added latency, because requests also queue.
-_QUEUEING: Final = 2.0
 _MATCHES: Final = 5
 #: Without a node that ran both revisions, it takes this many nodes to rule out that the new ones are slower.
 _MIN_NEW_NODES: Final = 3
@@ -45,6 +43,8 @@ _ASSUMED_CORES: Final = 2.0
 #: A pod that needs more CPU time has more of the first kinds of waiting, even next to the same neighbours.
 _CPU_WAITS: Final = ["cpu_pressure", "throttled_ratio"]
 _OTHER_WAITS: Final = ["io_pressure", "memory_pressure", "node_steal_ratio"]
+#: Such waiting is the revision's own effect if it adds this share of the old latency in CPU time.
+_LARGE_CPU_SHARE: Final = 0.5
 
 
 def find_slow_revisions(
@@ -79,11 +79,11 @@ def find_slow_revisions(
             comparison = _compare_revisions(_describe_conditions(nearby, workload), rollout)
             if comparison is None:
                 continue
-            added_s = _attribute_delay(comparison, _Others(nearby, rollouts_of, calls), workload, rollout)
-            if not added_s:
+            old_s, new_s, needs_more_cpu = comparison
+            others = _Others(nearby, rollouts_of, calls)
+            # Waiting for a backend takes no CPU time.
+            if not needs_more_cpu and others.have_slowed(workload, rollout, math.log(new_s / old_s)):
                 continue
-            old_s = comparison.old_s
-            new_s = old_s + added_s
             end_s = _find_end(own[own["start_s"] < limit_s], rollout, rollouts, math.sqrt(old_s * new_s))
             start, end = (datetime.fromtimestamp(at, UTC) for at in (rollout.start_s, end_s))
             revisions.append(SlowRevision(workload, rollout.revision, start, end, old_s, new_s))
@@ -150,31 +150,32 @@ def _describe_conditions(windows: pa.Table, workload: str) -> pd.DataFrame:
 
 
 class _Comparison(NamedTuple):
-    """A typical request to two revisions under the same conditions.
-
-    Attributes:
-        old_s: The latency of the old revision.
-        added_s: How much longer the new revision takes.
-        is_lasting: Whether that difference stays.
-        added_cpu_s: The result of `_measure_added_cpu`.
-    """
+    """The typical latency of both revisions under the same conditions, and whether CPU time is half of the rise."""
 
     old_s: float
-    added_s: float
-    is_lasting: bool
-    added_cpu_s: float
+    new_s: float
+    needs_more_cpu: bool
 
 
 def _compare_revisions(rows: pd.DataFrame, rollout: Rollout) -> _Comparison | None:
-    """Return None unless the new revision is clearly slower."""
+    """Choose the windows of both revisions, and apply `_compare_windows`."""
     old, new = _split_revisions(rows, rollout)
     # A lower request loses CPU to the same neighbours, which only pressure metrics would show.
     if new["cpu_request_cores"].max() < old["cpu_request_cores"].min():
         return None
-    without_cpu_waits = _split_revisions(rows.assign(waiting=rows[_OTHER_WAITS].sum(axis=1)), rollout)
-    if added_cpu_s := _measure_added_cpu(*without_cpu_waits):
-        # Waiting for a CPU is then an effect of the rollout. The slower the revision, the fewer windows would match.
-        old, new = without_cpu_waits
+    if comparison := _compare_windows(old, new):
+        return comparison
+    # The more CPU time a revision needs, the fewer of its windows wait as little as the old ones. If it needs much
+    # more, its calmer half is compared with them regardless of that waiting.
+    is_calmer = new["waiting"] <= new["waiting"].median()
+    old, new = (part.assign(waiting=part[_OTHER_WAITS].sum(axis=1)) for part in (old, new))
+    if _measure_added_cpu(old, new) >= _LARGE_CPU_SHARE * math.exp(old["log_latency"].median()):
+        return _compare_windows(old, new[is_calmer])
+    return None
+
+
+def _compare_windows(old: pd.DataFrame, new: pd.DataFrame) -> _Comparison | None:
+    """Return None unless the new revision is clearly slower, and stays slower or keeps needing more CPU time."""
     new = _match_windows(old, new)
     if min(part.groupby("start_s")["seconds"].max().sum() for part in (old, new)) < _MIN_COMPARED_S:
         return None
@@ -182,20 +183,8 @@ def _compare_revisions(rows: pd.DataFrame, rollout: Rollout) -> _Comparison | No
         return None
     new_s = math.exp(new["log_latency"].median())
     old_s = new_s / math.exp(new["rise"].median())
-    return _Comparison(old_s, new_s - old_s, _is_lasting(new), added_cpu_s)
-
-
-def _attribute_delay(comparison: _Comparison, others: "_Others", workload: str, rollout: Rollout) -> float:
-    """Return the part of a request's added time that the revision caused, and not a warm-up or a shared backend."""
-    old_s, added_s, is_lasting, added_cpu_s = comparison
-    # Waiting for a backend takes no CPU time.
-    from_cpu_s = _QUEUEING * added_cpu_s
-    if from_cpu_s >= added_s:
-        return added_s
-    if is_lasting and not others.have_slowed(workload, rollout, math.log1p(added_s / old_s)):
-        return added_s
-    # Something else may have caused most of the delay. The CPU time still counts if it would double the latency.
-    return from_cpu_s if from_cpu_s >= old_s else 0.0
+    needs_more_cpu = 0 < new_s - old_s <= 2 * _measure_added_cpu(old, new)
+    return _Comparison(old_s, new_s, needs_more_cpu) if needs_more_cpu or _is_lasting(new) else None
 
 
 def _match_windows(old: pd.DataFrame, new: pd.DataFrame, column: str = "log_latency") -> pd.DataFrame:

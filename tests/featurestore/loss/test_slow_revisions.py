@@ -89,21 +89,12 @@ def test_a_falling_latency_is_a_warm_up_only_if_the_cpu_time_falls_too(is_warm_u
     assert len(find_slow_revisions(convert_windows(rows)[0])) == n_blamed
 
 
-@pytest.mark.parametrize(("added_cores", "added_s"), [(0.0, []), (0.3, [0.02])])
-def test_more_waiting_acquits_only_a_rollout_that_needs_no_more_cpu(added_cores: float, added_s: list[float]) -> None:
+@pytest.mark.parametrize(("cores", "added_s"), [(0.02, []), (0.05, []), (0.22, [0.02])])
+def test_more_waiting_acquits_a_rollout_unless_it_needs_much_more_cpu(cores: float, added_s: list[float]) -> None:
+    """The new revision adds no CPU time, 3 ms or 20 ms to a request of 20 ms."""
     rows = build_windows()
     is_new = rows["pod"].str.contains("5c6b7f9d88")
-    rows.loc[is_new, "cpu_cores"] += added_cores
+    rows.loc[rows["workload"] == CART, "cpu_cores"] = 0.02
+    rows.loc[is_new, "cpu_cores"] = cores
     rows.loc[is_new, "cpu_pressure"] += 0.2
     assert [each.added_s for each in find_slow_revisions(convert_windows(rows)[0])] == pytest.approx(added_s)
-
-
-def test_a_rollout_gets_only_the_effect_of_its_cpu_time_if_a_backend_slows_down_too() -> None:
-    """A request needs 30 ms more CPU time, and all services wait 500 ms longer."""
-    rows = build_windows()
-    is_new = rows["pod"].str.contains("5c6b7f9d88")
-    rows.loc[is_new, "latency_sum_s"] += 0.5 * rows["requests"]
-    other = rows[rows["node"] == "c"].assign(workload="docs/statefulset/render", pod="render-0")
-    rows.loc[is_new, "cpu_cores"] += 0.3
-    [revision] = find_slow_revisions(convert_windows(pd.concat([rows, other], ignore_index=True))[0])
-    assert 0.03 <= revision.added_s <= 0.06
