@@ -395,7 +395,8 @@ def workloads_end_apart(change: Transition) -> None:
     for result in change.results:
         for other in change.avoid:
             for node in result.find_shared_nodes(change.workload, [other]):
-                raise Blocked(f"{change.workload} and {other} would still run together on {node}")
+                pair = f"replicas of {other}" if other == change.workload else f"{change.workload} and {other}"
+                raise Blocked(f"{pair} would still run together on {node}")
 
 
 def separations_last(change: Transition) -> None:

@@ -133,9 +133,9 @@ def _advise_by_cause(state: PlanState, findings: Sequence[Finding]) -> Option:
         title = f"Look for a backend, disk or network link that {join_names(related)} shares with {{victims}}."
         topic += tuple(dict.fromkeys(related))
     elif aggressor and list_victims(findings) == [aggressor]:
-        title = "The replicas of {victims} slow each other down. Spread them over more nodes, or run fewer at once."
+        title = "Spread the replicas of {victims} over more nodes, or run fewer at once."
         if state.cluster.is_spread(aggressor):
-            title = "The replicas of {victims} slow each other down. Run fewer at once, or add nodes."
+            title = "Run fewer replicas of {victims} at once, or add nodes."
     elif aggressor and state.is_foreign(aggressor):
         title = "Ask the platform team to protect {victims}; no safe change was found in this namespace."
         topic += (FOREIGN_WORKLOAD,)

@@ -266,4 +266,4 @@ def test_a_time_has_its_date_after_a_day(hours_ago: int, has_date: bool) -> None
 
 def test_the_advice_does_not_send_a_workload_to_its_own_owner() -> None:
     findings = add_plan(report(findings=[replace(SLOW, aggressor="web", slowdown=0.5)]))
-    assert findings.plan[0].title.startswith("The replicas of web slow each other down.")
+    assert findings.plan[0].title.startswith("Spread the replicas of web over more nodes")
