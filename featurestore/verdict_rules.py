@@ -66,7 +66,7 @@ class PairChecks:
         is_brief: The aggressor was busy next to the victim in only a few windows.
         is_one_of_crowd: Its usage rose mainly during incidents of crowding, together with that of many others.
         is_bystander: Much of their time together was in incidents that the aggressor did not cause. It suffered
-            from a steady one too, or uses little.
+            from a steady one too, or uses little. Or it suffered from one, and its usage rose mainly during them.
         is_culprit: The aggressor's growth explains an incident of the victim.
         has_returned: It explains another one that began after the first had ended.
         was_brief: Its only incident was a brief shortage of CPU, without kills or errors.

@@ -83,7 +83,7 @@ def evidence_row(slowdown: float, error: float = 0.01, **changes: Any) -> dict[s
         "has_contrast": False, "shared_windows": 10, "shared_minutes": 50.0, "last_met": 0.0,
         "effective_overlaps": 4.0, "affected_work": 30.0, "burst_windows": 100.0, "remote_slowdown": 0.0,
         "baseline_latency_s": 0.02, "load_slowdown": 0.0, "load_error": 0.0, "variation": 1.0,
-        "crowded_variation": 0.0, "is_one_of_crowd": False,
+        "crowded_variation": 0.0, "is_one_of_crowd": False, "incident_variation": 0.0, "rose_in_incidents": False,
         "incident_minutes": 0.0, "load_is_heavy": False, "load_is_untested": False,
     }  # fmt: skip
     cpu = {"usable": 1.0, "varies": 1.0, "usage": 1.0, "exposed_s": 100.0}
@@ -105,7 +105,7 @@ def waiting_row(rise: float, error: float = 0.01, **changes: Any) -> dict[str, A
         "burst_windows": 100.0, "is_fitted": True, "varies": True, "usage": 1.0, "stretch": 1.5,
         "stretch_rise": rise, "stretch_rise_error": error, "blocks": 1e9, "exposed_cpu_s": 100.0,
         "had_idle_cpus": False, "may_be_pinned": False, "variation": 1.0,
-        "crowded_variation": 0.0, "is_one_of_crowd": False,
+        "crowded_variation": 0.0, "is_one_of_crowd": False, "incident_variation": 0.0, "rose_in_incidents": False,
         "incident_minutes": 0.0,
     }  # fmt: skip
     return row | changes

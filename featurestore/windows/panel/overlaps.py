@@ -27,6 +27,7 @@ class Overlaps:
         exposure: Sum of the workload's activity over these rows.
         variation: Sum of the squared rises of that activity above its mean next to each of the victim's pods. A
             regression learns about the workload in proportion to it.
+        incident_variation: The part of it within incidents.
         crowded_variation: The part of it within incidents of crowding.
         affected_share: Share of the victim's requests that ran next to the busy workload.
         burst_windows: Mean number of consecutive rows in which it was busy.
@@ -40,6 +41,7 @@ class Overlaps:
     incident_minutes: Floats
     exposure: Floats
     variation: Floats
+    incident_variation: Floats
     crowded_variation: Floats
     affected_share: Floats
     burst_windows: Floats
@@ -72,6 +74,7 @@ def summarize_overlaps(panel: Panel, activity: Activity, signal: SignalRows, nea
     meeting = neighbour * len(rows_of_pod) + pod[row]
     usual_activity = np.bincount(meeting, mean_activity)[meeting] / rows_of_pod[pod[row]]
     variation = np.maximum(mean_activity - usual_activity, 0.0) ** 2
+    is_in_incident = ~panel.is_unclaimed(panel_row, Claim.INCIDENT)
     is_crowded = ~panel.is_unclaimed(panel_row, Claim.CROWDED)
 
     is_next_row = np.diff(row, prepend=-2) == 1
@@ -90,11 +93,10 @@ def summarize_overlaps(panel: Panel, activity: Activity, signal: SignalRows, nea
         workload=nearby.workload,
         windows=windows,
         minutes=minutes,
-        incident_minutes=total(shared_presence * ~panel.is_unclaimed(panel_row, Claim.INCIDENT))
-        * panel.window_s
-        / 60,
+        incident_minutes=total(shared_presence * is_in_incident) * panel.window_s / 60,
         exposure=total(mean_activity),
         variation=total(variation),
+        incident_variation=total(variation * is_in_incident),
         crowded_variation=total(variation * is_crowded),
         affected_share=affected_share,
         burst_windows=n_busy_rows / n_bursts,

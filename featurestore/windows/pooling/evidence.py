@@ -75,6 +75,7 @@ def describe_overlaps(cluster: ClusterFit, victim: int, overlaps: Overlaps, sign
         "last_met": np.ceil(panel.window_start[overlaps.last_window] + panel.window_s),
         "effective_overlaps": overlaps.exposure,
         "variation": overlaps.variation,
+        "incident_variation": overlaps.incident_variation,
         "crowded_variation": overlaps.crowded_variation,
         "affected_work": overlaps.affected_share * cluster.measure_work(victim),
         "burst_windows": overlaps.burst_windows,
@@ -105,10 +106,11 @@ def pool_overlaps(rows: pd.DataFrame, groups: PairGroups, scale: Floats, weight:
     pairs = rows.groupby(KEY)
     pooled = pairs[["shared_windows", "shared_minutes"]].sum()
     pooled["is_used"] = pairs["is_used"].any()
-    variation = rows[["variation", "crowded_variation"]].fillna(0.0).to_numpy() * scale[:, None] ** 2
-    in_all, in_crowds = groups.sum(variation).T
+    # The slices of earlier builds lack the columns on incidents.
+    variation = rows.reindex(columns=["variation", "incident_variation", "crowded_variation"]).fillna(0.0)
+    in_all, in_incidents, in_crowds = groups.sum(variation.to_numpy() * scale[:, None] ** 2).T
+    pooled["rose_in_incidents"] = in_incidents > in_all / 2
     pooled["is_one_of_crowd"] = in_crowds > in_all / 2
-    # The slices of earlier builds lack this column.
     pooled["incident_minutes"] = pairs["incident_minutes"].sum() if "incident_minutes" in rows else 0.0
     pooled["last_met"] = pairs["last_met"].max()
     pooled["effective_overlaps"] = groups.sum(rows["effective_overlaps"].to_numpy() * scale)

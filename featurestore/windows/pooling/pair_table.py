@@ -124,9 +124,13 @@ def _flag_bystanders(evidence: pd.DataFrame, usage: Floats, incidents: Sequence[
     # A fit can assign the harm to a culprit whose usage changed. Only a steady one leaves it to the victims.
     steady = [each for each in attributed if all(user.before is None for user in each.culprits + each.suspects)]
     hurt = {victim.workload for each in steady for victim in each.victims}
-    is_minor = (evidence["aggressor"].isin(hurt) | (usage < _LIGHT_USAGE)) & ~evidence["aggressor"].isin(named)
+    is_minor = evidence["aggressor"].isin(hurt) | (usage < _LIGHT_USAGE)
     was_often_short = evidence["incident_minutes"] > _INCIDENT_SHARE * evidence["shared_minutes"]
-    return evidence.assign(is_bystander=is_minor & was_often_short)
+    # Or a victim's usage rose with the culprit's, as that of an ingress does, and the fit cannot tell the two apart.
+    victims = {victim.workload for each in attributed for victim in each.victims}
+    rose_with_culprit = evidence["aggressor"].isin(victims) & evidence["rose_in_incidents"]
+    may_mislead = (is_minor & was_often_short) | rose_with_culprit
+    return evidence.assign(is_bystander=may_mislead & ~evidence["aggressor"].isin(named))
 
 
 def _start_checks(evidence: pd.DataFrame, related: set[frozenset[str]]) -> pd.DataFrame:

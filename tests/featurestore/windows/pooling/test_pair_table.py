@@ -6,6 +6,7 @@ import pytest
 
 from featurestore.windows.pooling.pair_table import judge_pairs
 from featurestore.windows.types import WindowOptions
+from tests.support.sample_incidents import HOG, WEB, build_kill
 from tests.support.window_model import evidence_row, waiting_row
 
 
@@ -13,11 +14,11 @@ def measured(comparison, slowdown, error=0.01):
     return {f"{comparison}_information_cpu": error**-2, f"{comparison}_shift_cpu": slowdown / error**2}
 
 
-def judge(rows, window_s=300):
+def judge(rows, window_s=300, incidents=()):
     evidence = pd.DataFrame(rows)
     latency = pd.DataFrame([row for row in rows if "stretch" not in row])
     waiting = pd.DataFrame([row for row in rows if "stretch" in row])
-    pairs = judge_pairs(latency, waiting, [("web", "web")], window_s, WindowOptions())
+    pairs = judge_pairs(latency, waiting, [("web", "web")], window_s, WindowOptions(), incidents)
     return pairs.set_index("aggressor").loc[evidence["aggressor"].unique()]
 
 
@@ -61,6 +62,20 @@ def test_agreeing_levels_change_the_verdict_but_not_the_probability():
     alone = judge([evidence_row(0.17, 0.05, **measured("levels", 0.15, 0.1))]).iloc[0]
     assert (agreed["reason"], alone["reason"]) == ("levels_agree", "likely")
     assert agreed["probability"] == alone["probability"]
+
+
+@pytest.mark.parametrize(
+    ("aggressor", "rose_in_incidents", "reason"),
+    [
+        (WEB, True, "bystander"),
+        (WEB, False, "clear_effect"),
+        (HOG, True, "clear_effect"),
+        ("job", True, "clear_effect"),
+    ],
+)
+def test_a_victim_that_was_busy_mainly_during_incidents_is_not_accused(aggressor, rose_in_incidents, reason):
+    row = evidence_row(0.3, victim="db", aggressor=aggressor, rose_in_incidents=rose_in_incidents)
+    assert judge([row], incidents=[build_kill()]).query("victim == 'db'")["reason"].tolist() == [reason]
 
 
 def test_the_load_curve_raises_a_size_but_never_lowers_one():
