@@ -37,7 +37,6 @@ BENCHMARKS = {
     "incident_remedies": "remedies.incidents",
     "alert_to_fix": "remedies.alert_to_fix",
     "separation": "remedies.separation",
-    "baseline": "remedies.baseline",
     "false_fixes": "remedies.false_fixes",
     "histories": "histories.run",
     "trial": "trial.verdicts",

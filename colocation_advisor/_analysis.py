@@ -143,9 +143,9 @@ def analyze(
     with train_model(batches, rows["time"]) as (store, snapshot):
         findings = assess_store(store, snapshot, CLUSTER, api, Policy(), length=RETENTION)
         period = Period(findings.since or seen, findings.until or seen)
-        loss = store.read(lambda con: read_loss(con, CLUSTER, period.since))
+        loss = store.read(lambda con: read_loss(con, CLUSTER, period.since, period.since))
         plots = build_plots(store, CLUSTER, period, findings.slowdowns[:MAX_PLOTS])
         node_map = store.read(lambda con: read_node_map(con, CLUSTER, findings))
-    findings = replace(findings, kept_plans={}, notes=notes + findings.notes)
+    findings = replace(findings, chosen_fixes=[], notes=notes + findings.notes)
     pairs = to_frame(snapshot["pairs"]).merge(to_frame(snapshot["window_pairs"]), on=["victim", "aggressor"])
     return Result(ScanResult(findings, "DataFrame", plots, rows, pairs, loss, node_map))

@@ -23,7 +23,8 @@ _WARNING_DUE: Final = THIRD_BURST + 1
 #: The hours at which the model is trained. They include the ends of the outage and of a weekend.
 _CHECKS: Final = (OUTAGE[1] + 2, FIX + 30, _WARNING_DUE, END)
 _UNCHANGED: Final = ("weekdays", "nightly", "cache", "login")
-_FIXED: Final = ("raised", "tuned", "moved", "relapse")
+#: The windows show a change only in the first of these, so the others become quiet.
+_ENDED: Final = ("raised", "tuned", "moved", "relapse")
 _NEW: Final = ("relapse", "arrived", "released")
 _TRUTH_COLUMNS: Final = ["story", "hour", "lost_s"]
 
@@ -65,13 +66,14 @@ def _measure_installation(seed: int) -> Scores:
     is_strong = story.map(lambda name: STORIES[name].slowdown >= 0.5)
     cost = (reports["request_s"] / reports["true_s"])[is_strong & (reports["true_s"] > 0)]
     is_fixed = reports["state"].isin(["fixed", "apart"])
+    is_over = is_fixed | (reports["state"].eq("quiet") & story.ne("raised"))
     is_warning = reports["severity"].isin(["warning", "critical"]) & reports["state"].eq("active")
     crowding = reports["crowding_s_per_day"].sum() / reports["total_s_per_day"].sum()
     return {
         "last day's cost over the truth": Score(cost.median(), Best.ONE, 0.02),
         "costs within 30 %": score_share(cost.between(0.7, 1.3)),
         "warnings within 2 hours": score_share(is_warning[story.isin(_NEW) & reports["hour"].eq(_WARNING_DUE)]),
-        "fixes seen within 30 hours": score_share(is_fixed[story.isin(_FIXED) & reports["hour"].eq(FIX + 30)]),
+        "fixes seen within 30 hours": score_share(is_over[story.isin(_ENDED) & reports["hour"].eq(FIX + 30)]),
         "false fixes": score_count(is_fixed[story.isin(_UNCHANGED) | (reports["hour"] <= FIX)]),
         "alerts for harmless pairs": score_count(reports["decoy_alerts"]),
         "share given to crowding": Score(crowding, Best.LOW, 0.01),

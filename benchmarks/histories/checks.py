@@ -4,18 +4,22 @@ import csv
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from benchmarks.histories.cluster import HOUR, MINUTE, Key, PlantedHarm, to_time
-from benchmarks.histories.generator import SERVICES, History, play_history
-from benchmarks.histories.product import Document, connect
+from benchmarks.histories.cluster import HOUR, MINUTE, Key, PlantedHarm, SketchedCluster, to_time
+from benchmarks.histories.generator import HOURS, SERVICES, TENANT, History, Mechanism, build_state, play_history
+from benchmarks.histories.product import Document, Product, connect, use_api
 from tests.support.incident_nodes import drop_period
 
 #: The field that counts each kind of disruption.
 _COUNTS: Final = {"oom_kill": "kills", "eviction": "evictions"}
 _COLUMNS: Final = ("id", "victim", "aggressor", "resource", "state", "severity")
+_SEVERITIES: Final = ("info", "warning", "critical")
+_STATUS: Final = ("state", "severity", "is_background", "needs_action", "may_alert")
 #: The last assessment runs at most this long after the end of the reported data.
 _LAG: Final = timedelta(minutes=10)
 #: The reported loss may differ from the planted one by this share.
@@ -40,6 +44,9 @@ class Outputs(NamedTuple):
         exported_states: The number of findings in each state, from the service's metrics.
         loss: The rows of the view ``hourly_loss``.
         untrained: The service's findings after the last collection, before the training on the same data.
+        collected: The whole JSON at that time.
+        variants: For each variation of the history, the service's JSON without it and with it.
+        accepted: The victim, culprit and kind that the variation ``acceptance`` accepts.
     """
 
     reports: Mapping[str, Document]
@@ -47,26 +54,74 @@ class Outputs(NamedTuple):
     exported_states: Counter[str]
     loss: Sequence[Document]
     untrained: Sequence[Document] = ()
+    collected: Document = {}
+    variants: Mapping[str, tuple[Document, Document]] = {}
+    accepted: Key | None = None
 
 
 def observe(history: History, home: Path, *, real_prometheus: bool = False) -> tuple[Truth, Outputs]:
     """Pass a history to a scan, and to a service that collects it in two parts and then learns."""
     cluster = play_history(history)
-    complete = cluster.export()
-    with_gap = drop_period(complete, to_time(history.gap.start).timestamp(), to_time(history.gap.stop).timestamp())
-    with connect(home, with_gap, real_prometheus=real_prometheus) as product:
-        product.collect(5 * HOUR)
-    with connect(home, complete if history.is_refilled else with_gap, real_prometheus=real_prometheus) as product:
-        product.collect(cluster.n_steps)
+    with _collect(history, cluster, home, real_prometheus=real_prometheus) as product:
         untrained = product.read_published()
+        collected = product.read_findings()
         product.learn(cluster.n_steps)
         reports = {"scan": product.scan(0, cluster.n_steps).parse(), "service": product.read_findings()}
     lines = product.run("findings", "-o", "csv").stdout.splitlines()
     tables = {"CSV": list(csv.DictReader(lines)), "SQL": product.query("FROM findings")}
     outputs = Outputs(reports, tables, product.count_exported_states(), product.query("FROM hourly_loss"), untrained)
+    outputs = _accept_one(history, product, outputs._replace(collected=collected))
     unseen = [] if history.is_refilled else list(history.gap)
     errors = {service: counts.sum() - counts[unseen].sum() for service, counts in cluster.errors.items()}
     return Truth(cluster.harms, history.fixed, cluster.lost_s, errors), outputs
+
+
+def add_variants(history: History, home: Path, outputs: Outputs) -> Outputs:
+    """Collect the same history with a foreign tenant, and with more harm."""
+    varied = {"tenant": replace(history, has_tenant=True)}
+    if any(story.mechanism is Mechanism.SLOWDOWN and not story.by_limit for story in history.stories):
+        varied["more harm"] = replace(history, has_more_harm=True)
+    variants = dict(outputs.variants)
+    for name, variant in varied.items():
+        (home / name).mkdir()
+        with _collect(variant, play_history(variant), home / name) as product:
+            variants[name] = outputs.collected, product.read_findings()
+    return outputs._replace(variants=variants)
+
+
+@contextmanager
+def _collect(
+    history: History, cluster: SketchedCluster, home: Path, *, real_prometheus: bool = False
+) -> Iterator[Product]:
+    """Yield the service after its two collections. It has the API if only that shows a change."""
+    complete = cluster.export()
+    with_gap = drop_period(complete, to_time(history.gap.start).timestamp(), to_time(history.gap.stop).timestamp())
+    has_api = any(story.by_threads for story in history.stories)
+    first, last = (build_state(history, step) if has_api else None for step in (5 * HOUR, cluster.n_steps))
+    with connect(home, with_gap, real_prometheus=real_prometheus) as product, use_api(first):
+        product.collect(5 * HOUR)
+    series = complete if history.is_refilled else with_gap
+    with connect(home, series, real_prometheus=real_prometheus) as product, use_api(last):
+        product.collect(cluster.n_steps)
+        yield product
+
+
+def _accept_one(history: History, product: Product, outputs: Outputs) -> Outputs:
+    """Assess the history with the API, before and after one finding is accepted."""
+    end = HOURS * HOUR
+
+    def assess(annotations: Mapping[str, str]) -> Document:
+        with use_api(build_state(history, end, annotations)):
+            product.assess(end)
+        return product.read_findings()
+
+    before = assess({})
+    if not before["acceptances"]:
+        return outputs
+    chosen = before["acceptances"][history.seed % len(before["acceptances"])]
+    after = assess({chosen["victim"]: f"{chosen['id']}=2999-01-01"})
+    accepted = Key(chosen["victim"], chosen["aggressor"], chosen["kind"])
+    return outputs._replace(variants={**outputs.variants, "acceptance": (before, after)}, accepted=accepted)
 
 
 def index_findings(report: Document) -> dict[Key, Document]:
@@ -211,6 +266,74 @@ def check_alerts_follow_problems(truth: Truth, outputs: Outputs) -> Iterator[str
             yield f"{key} has {count} alerts"
 
 
+def check_callers_follow_origins(truth: Truth, outputs: Outputs) -> Iterator[str]:
+    """Inherited delay is fixed if its origin is, and only then."""
+    for source, report in outputs.reports.items():
+        causes = _index_causes(report)
+        for cause in causes.values():
+            origin = causes.get(cause.get("linked_id", ""))
+            if origin and (origin["state"] == "fixed") != (cause["state"] == "fixed"):
+                yield f"{source}: {cause['victim']} is {cause['state']}, and its origin {origin['state']}"
+
+
+def check_more_harm_lowers_nothing(truth: Truth, outputs: Outputs) -> Iterator[str]:
+    """More harm never lowers a severity, ends an alert, or takes away the need for a fix."""
+    for before, after in filter(None, [outputs.variants.get("more harm")]):
+        later = index_findings(after)
+        for key, old in index_findings(before).items():
+            new = later.get(key, {"severity": "info", "needs_action": False})
+            if _SEVERITIES.index(new["severity"]) < _SEVERITIES.index(old["severity"]):
+                yield f"{key} falls from {old['severity']} to {new['severity']}"
+            if old["needs_action"] and not new["needs_action"]:
+                yield f"{key} no longer needs a fix"
+        for alert in sorted(_list_firing(before) - _list_firing(after)):
+            yield f"the alert {alert} no longer fires"
+
+
+def check_tenant_changes_nothing(truth: Truth, outputs: Outputs) -> Iterator[str]:
+    """A foreign tenant changes no status or alert of ours."""
+    for reports in filter(None, [outputs.variants.get("tenant")]):
+        yield from _compare_statuses(*reports)
+        before, after = ({each for each in _list_firing(report) if each[0] != "other"} for report in reports)
+        if before != after:
+            yield f"the alerts {sorted(before ^ after)} differ"
+
+
+def check_acceptance_stays_local(truth: Truth, outputs: Outputs) -> Iterator[str]:
+    """An acceptance changes no status, and ends no alert about another culprit or resource."""
+    for before, after in filter(None, [outputs.variants.get("acceptance")]):
+        assert outputs.accepted
+        yield from _compare_statuses(before, after)
+        victim, culprit, kind = outputs.accepted
+        for alert in _list_firing(before) ^ _list_firing(after):
+            if alert != (victim.partition("/")[0], culprit, kind):
+                yield f"accepting {outputs.accepted} changes the alert {alert}"
+        if sum(each["until"] is not None for each in after["acceptances"]) != 1:
+            yield f"accepting {outputs.accepted} does not accept exactly that"
+
+
+def _index_causes(report: Document) -> dict[str, Document]:
+    return {cause["id"]: cause for cause in report["findings"] + report["other_causes"]}
+
+
+def _compare_statuses(before: Document, after: Document) -> Iterator[str]:
+    old, new = map(_index_causes, (before, after))
+    for name in sorted(old.keys() | new.keys()):
+        cause = old.get(name) or new[name]
+        statuses = [[each.get(name, {}).get(field) for field in _STATUS] for each in (old, new)]
+        if cause["victim"] != TENANT and statuses[0] != statuses[1]:
+            yield f"{cause['cause']} of {cause['victim']} changes from {statuses[0]} to {statuses[1]}"
+
+
+def _list_firing(report: Document) -> set[tuple[str, str, str]]:
+    """Return the namespace, the culprit and the kind of each alert that fires after the last assessment."""
+    later = datetime.fromisoformat(report["until"]) + timedelta(minutes=2)
+    firing = [
+        each for each in report["alerts"] if not each["ends_at"] or datetime.fromisoformat(each["ends_at"]) > later
+    ]
+    return {(each["namespace"], each["aggressor"], each["kind"]) for each in firing}
+
+
 RULES: Final = (
     check_alerts_follow_problems,
     check_planted_truth,
@@ -220,6 +343,10 @@ RULES: Final = (
     check_plan_answers_findings,
     check_outputs_agree,
     check_training_reopens_nothing,
+    check_callers_follow_origins,
+    check_more_harm_lowers_nothing,
+    check_tenant_changes_nothing,
+    check_acceptance_stays_local,
 )
 
 

@@ -16,6 +16,7 @@ from tests.support.incident_nodes import GIB, START, RawSeries, SketchedNode, Sk
 WEB: Final = "shop/deployment/web"
 CART: Final = "shop/deployment/cart"
 HOG: Final = "data/deployment/hog"
+FRONT: Final = "shop/deployment/front"
 CROWD: Final = tuple(f"batch/deployment/{name}" for name in ("ash", "bay", "elm", "fig", "fir", "oak", "pine", "yew"))
 
 STEP_S: Final = 30
@@ -59,6 +60,7 @@ class SketchedCluster:
         harms: All harm that has an aggressor.
         lost_s: The request time that each service lost, to any cause.
         errors: The failed requests of each service in each step.
+        added_s: The delay of each service's average request in each step.
     """
 
     def __init__(self, hours: int, services: Sequence[str] = (WEB,), seed: int = 0) -> None:
@@ -67,6 +69,8 @@ class SketchedCluster:
         self.harms: list[PlantedHarm] = []
         self.lost_s = defaultdict[str, float](float)
         self.errors = {service: np.zeros(self.n_steps) for service in services}
+        self.added_s = defaultdict[str, Floats](lambda: np.zeros(self.n_steps))
+        self._callers: dict[str, tuple[str, Floats]] = {}
         self._nodes: dict[str, SketchedNode] = {}
         self._pods: dict[tuple[str, str], SketchedPod] = {}
         #: The settings of new pods by step, workload and node. "" stands for all nodes.
@@ -159,12 +163,24 @@ class SketchedCluster:
         """Let a pod's sockets fill the table. Half of the victims' requests fail."""
         self.place(aggressor, node)[CONNTRACK.of_pods][steps] += self._measure_free(node, CONNTRACK.of_pods)[steps]
         for victim in victims:
-            pod = self._pods[victim, node]
-            pod[P.REQUESTS][steps] /= 2
-            pod[P.REQUEST_TIME][steps] /= 2
-            pod[P.FAILED_REQUESTS][steps] = pod[P.REQUESTS][steps]
-            self.errors[victim][steps] += pod[P.FAILED_REQUESTS][steps] * STEP_S
-            self.harms.append(PlantedHarm(Key(victim, aggressor, "conntrack"), "errors", node, steps.start))
+            self.fail(Key(victim, aggressor, "conntrack"), steps, 0.5, node)
+
+    def fail(self, key: Key, steps: slice, share: float, node: str = "n1") -> None:
+        """Let a share of a pod's requests fail."""
+        pod = self._pods[key.victim, node]
+        failed = share * pod[P.REQUESTS][steps]
+        pod[P.FAILED_REQUESTS][steps] += failed
+        pod[P.REQUESTS][steps] *= 1 - share
+        pod[P.REQUEST_TIME][steps] *= 1 - share
+        self.errors[key.victim][steps] += failed * STEP_S
+        self.harms.append(PlantedHarm(key, "errors", node, steps.start))
+
+    def add_caller(self, caller: str, callee: str, node: str, added_s: Floats) -> None:
+        """Add a service whose requests each make one call of 30 ms, which takes `added_s` more in each step."""
+        pod = self.place(caller, node, is_service=True)
+        pod[P.REQUEST_TIME] += pod[P.REQUESTS] * added_s
+        namespace, _, name = callee.split("/")
+        self._callers[pod.record.name] = f"{name}.{namespace}", 0.03 + added_s
 
     def delay(self, victim: str, steps: slice, seconds: float, node: str = "n1") -> None:
         """Add time to each successful request of a pod. Plant failures first, so that `lost_s` leaves them out."""
@@ -172,6 +188,7 @@ class SketchedCluster:
         extra = pod[P.REQUESTS][steps] * seconds
         pod[P.REQUEST_TIME][steps] += extra
         self.lost_s[victim] += float(extra.sum()) * STEP_S
+        self.added_s[victim][steps] += seconds / 2
 
     def build(self) -> list[NodeTimeline]:
         """Add noise, replace the pods, and return the nodes. Call this or `export` once, after all planting."""
@@ -193,7 +210,15 @@ class SketchedCluster:
 
     def export(self) -> list[RawSeries]:
         """Build the nodes, and return their series."""
-        return [series for timeline in self.build() for series in export_series(timeline)]
+        exported = [series for timeline in self.build() for series in export_series(timeline)]
+        times = START + STEP_S * np.arange(self.n_steps + 1.0)
+        for pod, (address, call_s) in self._callers.items():
+            namespace, _, name = pod.partition("/")
+            labels = {"namespace": namespace, "pod": name, "server_address": address}
+            for part, rate in (("count", np.ones(self.n_steps)), ("sum", call_s)):
+                total = np.append(0.0, np.cumsum(20.0 * STEP_S * rate))
+                exported.append((f"http_client_request_duration_seconds_{part}", labels, times, total))
+        return exported
 
     def _measure_free(self, node: str, series: PodKey) -> Floats:
         return _FULL[series] - _add_up(self._nodes[node], series)

@@ -6,15 +6,19 @@ Stories about the same kind of resource never share a slot, so the data always s
 
 import math
 import random
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from enum import StrEnum, auto
 from typing import Any, Final, NamedTuple
 
-from benchmarks.histories.cluster import CART, CROWD, HOG, HOUR, MINUTE, WEB, Key, SketchedCluster
+import numpy as np
+
+from benchmarks.histories.cluster import CART, CROWD, FRONT, HOG, HOUR, MINUTE, WEB, Key, SketchedCluster, to_time
 from pipeline.counted_resources import CONNTRACK
 from pipeline.node_timeline import PodKey
 from pipeline.node_timeline import PodSeries as P
+from pipeline.objects.cluster_state import ClusterState
+from tests.support import plan_clusters
 from tests.support.incident_nodes import GIB, draw_bursts
 
 HOURS: Final = 10
@@ -22,6 +26,7 @@ SERVICES: Final = (WEB, CART)
 _SECOND_HOG: Final = "ml/deployment/trainer"
 _BYSTANDER: Final = "tools/deployment/indexer"
 _LIMITED: Final = "tools/deployment/worker"
+TENANT: Final = "other/deployment/tenant"
 _SLOT: Final = 20 * MINUTE
 _RELAPSE: Final = 9 * HOUR
 _MEMORY_LIMIT: Final = 12 * GIB
@@ -100,6 +105,8 @@ class Story(NamedTuple):
         by_limit: Whether a change limits the aggressor, instead of raising the victim's request.
         turn: The step of the turning point.
         residual: If it is not 0, the victim's slowdown is `_SEVERE`, and its new request only lowers it to this.
+        by_threads: Whether the aggressor gets fewer threads instead of the limit. Only the API shows that.
+        has_errors: Whether a slowdown also makes requests fail.
     """
 
     mechanism: Mechanism
@@ -110,12 +117,17 @@ class Story(NamedTuple):
     node: str = "n1"
     turn: int = 5 * HOUR
     residual: float = 0.0
+    by_threads: bool = False
+    has_errors: bool = False
 
     def __str__(self) -> str:
         users = "eight pods" if self.mechanism is Mechanism.CROWDING else self.aggressor
         text = f"{self.mechanism} by {users} on {self.node}, {self.ending} at {self.turn / HOUR:.1f} h"
+        text += ", with errors" * self.has_errors
         if self.ending in _WITHOUT_CHANGE:
             return text
+        if self.by_threads:
+            return f"{text} (threads)"
         if self.residual:
             text += f", leaving {self.residual:+.0%}"
         return f"{text} (limit)" if self.by_limit else f"{text} (request of {self.victim})"
@@ -134,15 +146,25 @@ class Story(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """Stories, and the steps that Prometheus lacks, either for good or only during the first collection."""
+    """Stories, and the steps that Prometheus lacks, either for good or only during the first collection.
+
+    Attributes:
+        has_caller: Whether a service of the same namespace calls web, and inherits its delay.
+        has_tenant: Whether a foreign service claims to wait for web whenever a culprit is at work.
+        has_more_harm: Whether a culprit slows both services down for five more minutes near the end.
+    """
 
     stories: Sequence[Story]
     seed: int = 0
     gap: range = range(0)
     is_refilled: bool = False
+    has_caller: bool = False
+    has_tenant: bool = False
+    has_more_harm: bool = False
 
     def __str__(self) -> str:
         parts = [str(story) for story in self.stories]
+        parts += ["a caller"] * self.has_caller
         if self.gap:
             name = "refilled gap" if self.is_refilled else "gap"
             parts.append(f"{name} from {self.gap.start / HOUR:.1f} to {self.gap.stop / HOUR:.1f} h")
@@ -168,11 +190,13 @@ def draw_history(seed: int) -> History:
     kinds = [each.kind for each in mechanisms if each is not Mechanism.CROWDING]
     stories = [_draw_story(rng, each, has_rival=kinds.count(each.kind) > 1) for each in mechanisms]
     stories = [_draw_residual(random.Random(f"residual {seed}"), story) for story in stories]
+    extras = random.Random(f"extras {seed}")
+    history = History([_draw_extras(extras, story) for story in stories], seed, has_caller=extras.random() < 0.5)
     if rng.random() < 0.6:
-        return History(stories, seed)
+        return history
     is_refilled = rng.random() < 0.5
     start = HOUR * (3 if is_refilled else rng.choice([3, 7]))
-    return History(stories, seed, range(start, start + rng.randint(1, 3) * _SLOT), is_refilled)
+    return replace(history, gap=range(start, start + rng.randint(1, 3) * _SLOT), is_refilled=is_refilled)
 
 
 def _draw_story(rng: random.Random, mechanism: Mechanism, *, has_rival: bool) -> Story:
@@ -202,6 +226,32 @@ def _draw_residual(rng: random.Random, story: Story) -> Story:
     return story._replace(residual=rng.choice([0.0, 0.3, 0.6, 0.8]))
 
 
+def _draw_extras(rng: random.Random, story: Story) -> Story:
+    if story.mechanism is not Mechanism.SLOWDOWN or story.residual:
+        return story
+    is_restraint = story.by_limit and story.ending not in _WITHOUT_CHANGE
+    return story._replace(by_threads=is_restraint and rng.random() < 0.6, has_errors=rng.random() < 0.3)
+
+
+def build_state(history: History, step: int, accepted: Mapping[str, str] = {}) -> ClusterState:
+    """Return the objects of the services and the culprits at a step, given the annotation of some victims."""
+    groups = []
+    nodes = {story.aggressor: [story.node] for story in history.stories} | {FRONT: ["n4"]}
+    for workload in (*SERVICES, *nodes, *CROWD, HOG):
+        own = [each for each in history.stories if each.by_threads and each.aggressor == workload]
+        changed = [story.turn for story in own if story.turn < step]
+        changed += [_RELAPSE for story in own if story.ending is Ending.RELAPSE and step > _RELAPSE]
+        threads = "2" if len(changed) == 1 else "8"
+        container = plan_clusters.container(request=None, env=[{"name": "GOMAXPROCS", "value": threads}])
+        controller, *pods = plan_clusters.workload(workload, nodes.get(workload, ["n1", "n2"]), container)
+        for pod in pods:
+            pod["metadata"]["creationTimestamp"] = to_time(max(changed, default=0)).isoformat()
+        annotations = {"colocation.internal/accepted": accepted.get(workload, "")}
+        groups.append((workload, plan_clusters.edited([controller, *pods], {"annotations": annotations})))
+    cluster = plan_clusters.build_cluster(dict.fromkeys(("n1", "n2", "n4"), "8"), *dict(groups).values())
+    return replace(cluster.state, uid="uid")
+
+
 def play_history(history: History) -> SketchedCluster:
     """Plant a history next to a large bystander, which has harmless bursts of CPU, and a pod with a memory limit."""
     cluster = SketchedCluster(HOURS, SERVICES, history.seed)
@@ -220,6 +270,7 @@ def play_history(history: History) -> SketchedCluster:
             cluster.place(_BYSTANDER, "n3")
             cluster.place(story.aggressor, "n3").remove(slice(5 * HOUR - _SLOT))
         _plant_change(cluster, story)
+    is_busy = np.zeros(cluster.n_steps, bool)
     for kind in ("conntrack", "memory", "compute"):
         stories = [story for story in history.stories if story.mechanism.kind == kind]
         for hour in range(1, HOURS):
@@ -233,6 +284,15 @@ def play_history(history: History) -> SketchedCluster:
                     _plant_load(cluster, history, story, steps)
                 if is_due and kind == "memory":
                     _plant_decoy(cluster, rng, story.node, steps)
+                is_busy[steps] |= is_due and kind == "compute"
+    if history.has_more_harm:
+        story = next((each for each in history.stories if each.mechanism is Mechanism.SLOWDOWN), None)
+        if story and not story.by_limit:  # A restrained culprit cannot fill the node.
+            cluster.take_cpu([story.aggressor], SERVICES, slice(581 * MINUTE, 586 * MINUTE), story.node)
+    if history.has_caller:
+        cluster.add_caller(FRONT, WEB, "n4", cluster.added_s[WEB])
+    if history.has_tenant:
+        cluster.add_caller(TENANT, WEB, "n5", 0.8 * is_busy)
     return cluster
 
 
@@ -248,6 +308,10 @@ def _plant_change(cluster: SketchedCluster, story: Story) -> None:
     if story.ending in _WITHOUT_CHANGE:
         return
     workload = story.aggressor if story.by_limit else story.victim
+    if story.by_threads:
+        for step in [story.turn] + [_RELAPSE] * (story.ending is Ending.RELAPSE):
+            cluster.roll_out(workload, step)
+        return
     setting = (_LIMITS if story.by_limit else _REQUESTS)[story.mechanism.kind]
     value = 1.2 * setting.before if story.ending is Ending.INEFFECTIVE else setting.after
     cluster.roll_out(workload, story.turn, **{setting.field: value})
@@ -273,7 +337,7 @@ def _plant_load(cluster: SketchedCluster, history: History, story: Story, steps:
     elif is_remedied and story.by_limit:
         pod = cluster.place(story.aggressor, story.node)
         pod[P.CPU][steps] = 2
-        pod[P.THROTTLED][steps] = 1
+        pod[P.THROTTLED][steps] = not story.by_threads
     else:
         _plant_harm(cluster, history, story, steps)
 
@@ -287,7 +351,10 @@ def _plant_harm(cluster: SketchedCluster, history: History, story: Story, steps:
             slowdowns = [each for each in history.stories if each.mechanism is Mechanism.SLOWDOWN]
             protected = {each.victim for each in slowdowns if each.is_remedied(steps.start) and not each.by_limit}
             users = CROWD if story.mechanism is Mechanism.CROWDING else [story.aggressor]
-            cluster.take_cpu(users, [each for each in SERVICES if each not in protected], steps, story.node)
+            victims = [each for each in SERVICES if each not in protected]
+            for victim in victims if story.has_errors else ():
+                cluster.fail(Key(victim, story.aggressor, "compute"), steps, 0.2, story.node)
+            cluster.take_cpu(users, victims, steps, story.node)
         case Mechanism.KILLS:
             cluster.kill(story.aggressor, story.victim, steps.stop, story.node)
         case Mechanism.EVICTIONS:

@@ -14,6 +14,7 @@ import msgspec
 
 from benchmarks.histories.cluster import to_time
 from colocation_advisor.cli import main
+from colocation_advisor.scanner.connection import ClusterView
 from colocation_advisor.server.metrics.findings import finding_metrics
 from featurestore.problems.published import read_plan
 from featurestore.records.incidents import Incident
@@ -21,10 +22,12 @@ from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
 from jobs.config import load_settings
 from jobs.history import collect
+from jobs.history.findings_update import assess_and_publish
 from jobs.history.incident_search import save_incidents
 from jobs.history.learn import run_training
 from jobs.history.window_collection import SCRAPE_DELAY
 from pipeline.clients.prometheus import PrometheusClient
+from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import Period
 from tests.support.fake_prometheus import FakePrometheus
 from tests.support.incident_nodes import RawSeries, format_samples
@@ -49,7 +52,7 @@ class CommandResult(NamedTuple):
 
 
 class Product:
-    """An installation in a directory, without the Kubernetes API. Times are steps of a `SketchedCluster`."""
+    """An installation in a directory, which has the Kubernetes API only within `use_api`. Times are steps of a `SketchedCluster`."""
 
     def __init__(self, home: Path, url: str) -> None:
         self._home = home
@@ -84,6 +87,12 @@ class Product:
         """Run the training that follows that collection."""
         run_training(self._settings, _CLUSTER, now=lambda: to_time(until) + SCRAPE_DELAY)
 
+    def assess(self, until: int) -> None:
+        """Assess the stored history again, as a collection does that has no new data."""
+        at = to_time(until) + SCRAPE_DELAY
+        store = Store(self._settings.store.path, self._settings.store.deadline)
+        assess_and_publish(self._settings, store, _CLUSTER, lambda: at, at)
+
     def read_findings(self) -> Document:
         """Return what the service has published."""
         document: Document = self.run("findings", "-o", "json").parse()
@@ -114,6 +123,16 @@ class Product:
         period = Period(to_time(0), to_time(until))
         store = Store(self._settings.store.path, self._settings.store.deadline)
         store.write(lambda con: save_incidents(con, _CLUSTER, incidents, period))
+
+
+@contextlib.contextmanager
+def use_api(state: ClusterState | None) -> Iterator[None]:
+    """Let scans and the service read some objects, if any are given."""
+    with contextlib.ExitStack() as stack:
+        if state:
+            stack.enter_context(mock.patch("jobs.history.findings_update._read_state", return_value=state))
+            stack.enter_context(mock.patch.object(ClusterView, "read_state", return_value=state))
+        yield
 
 
 @contextlib.contextmanager

@@ -6,7 +6,7 @@ import traceback
 from collections import Counter
 from pathlib import Path
 
-from benchmarks.histories.checks import RULES, find_violations, observe
+from benchmarks.histories.checks import RULES, add_variants, find_violations, observe
 from benchmarks.histories.generator import History, draw_history
 from benchmarks.reporting import Figure, require_programs
 from jobs.runtime import logs
@@ -35,6 +35,7 @@ def run(scale: float) -> list[Figure]:
 def _check(history: History) -> dict[str, list[str]]:
     with tempfile.TemporaryDirectory() as home:
         try:
-            return find_violations(*observe(history, Path(home)))
+            truth, outputs = observe(history, Path(home))
+            return find_violations(truth, add_variants(history, Path(home), outputs))
         except Exception:  # The other histories are still worth checking.
             return {_CRASH: [traceback.format_exc()]}

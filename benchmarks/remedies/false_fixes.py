@@ -1,7 +1,7 @@
-"""The share of unchanged findings that a daily check calls fixed in four weeks.
+"""The share of unfixed findings that a daily check calls fixed in four weeks, while pods move and are rolled out.
 
-Each cluster is analysed once, and the states are then derived from ever longer parts of its hourly loss. An
-installation knows a little less, because it measures the newest hours before their slice is complete.
+Each cluster is analysed once, and then assessed with ever longer parts of its hourly loss. An installation knows a
+little less, because it measures the newest hours before their slice is complete.
 """
 
 from dataclasses import replace
@@ -13,22 +13,22 @@ import pyarrow.compute as pc
 
 from benchmarks.reporting import Figure
 from benchmarks.simulation.services import Scenario, simulate_services
+from colocation_advisor.scanner.connection import ClusterView
 from featurestore.arrow_conversion import to_frame
 from featurestore.findings.ranking import Evidence, build_findings
 from featurestore.loss.attribution import list_causes
 from featurestore.loss.windows import measure_windows
-from featurestore.proofs.course import read_courses
-from featurestore.proofs.states import judge_state
 from featurestore.records.finding_parts import FindingState
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import DAY, HOUR
 from featurestore.windows.analysis import fit_slice, pool_slices
+from jobs.history.assessment import AssessmentOptions, complete_findings
 from pipeline.records import Period
 
 CLUSTERS: Final = 15
 _FIRST_SEED: Final = 9301
 _SCENARIO: Final = Scenario(
-    nodes=6, services=10, workers=3, jobs=2, duration_s=28 * 86_400, window_s=300, harmful_share=0.4, moves_per_day=0
+    nodes=6, services=10, workers=3, jobs=2, duration_s=28 * 86_400, window_s=300, harmful_share=0.4
 )
 _SLICE: Final = 2 * DAY
 #: The checks fall on every hour of the day in turn.
@@ -40,16 +40,16 @@ def run(scale: float) -> list[Figure]:
     n_findings = 0
     n_fixed = 0
     for seed in range(_FIRST_SEED, _FIRST_SEED + max(round(CLUSTERS * scale), 1)):
-        findings, loss = _learn(seed)
+        findings, loss, windows = _learn(seed)
         n_findings += len(findings.findings)
-        n_fixed += _count_fixed(findings, loss)
+        n_fixed += _count_fixed(findings, loss, windows)
     percent = 100 * n_fixed / n_findings
     note = f"{n_fixed} of {n_findings} findings"
     return [Figure("called fixed in four weeks", percent, "%", goal="at most 1 %", met=percent <= 1, note=note)]
 
 
-def _learn(seed: int) -> tuple[Findings, pa.Table]:
-    """Return the noisy neighbours of a simulated cluster, and its hourly loss."""
+def _learn(seed: int) -> tuple[Findings, pa.Table, pa.Table]:
+    """Return the noisy neighbours of a simulated cluster, its hourly loss and its windows."""
     windows = simulate_services(replace(_SCENARIO, seed=seed)).windows
     time = pc.field("time")
     starts = pd.date_range(pc.min(windows["time"]).as_py(), pc.max(windows["time"]).as_py(), freq=_SLICE)
@@ -61,15 +61,16 @@ def _learn(seed: int) -> tuple[Findings, pa.Table]:
     causes = list_causes(pairs, workloads)
     loss = pa.concat_tables(measure_windows(rows, fit, causes) for rows, fit in zip(slices, fits, strict=True))
     findings = build_findings(Evidence(pairs=pairs, workloads=workloads))
-    return Findings(findings=findings.findings), loss
+    return Findings(findings=findings.findings), loss, windows
 
 
-def _count_fixed(findings: Findings, loss: pa.Table) -> int:
+def _count_fixed(findings: Findings, loss: pa.Table, windows: pa.Table) -> int:
     hours = loss["hour"].to_pandas()
     fixed_ids: set[str] = set()
     for until in pd.date_range(hours.min() + DAY, hours.max(), freq=_CHECK_INTERVAL):
         evidence = Evidence(loss=loss.filter(pc.field("hour") < until), period=Period(until - DAY, until))
-        courses = read_courses(findings, evidence)
-        records = [judge_state(finding, courses[finding.id]) for finding in findings.findings]
+        recent = windows.filter((pc.field("time") >= until - _SLICE) & (pc.field("time") < until))
+        options = AssessmentOptions(read_state=ClusterView().read_state)
+        records = complete_findings(findings, evidence, recent, options).findings
         fixed_ids.update(record.id for record in records if record.state is FindingState.FIXED)
     return len(fixed_ids)

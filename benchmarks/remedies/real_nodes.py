@@ -46,8 +46,9 @@ from benchmarks.placement.cluster import require_disposable_cluster
 from benchmarks.remedies import client
 from benchmarks.reporting import Figure
 from colocation_advisor.report.terminal import render_summary
-from featurestore.records.finding_parts import Action, FixVerdict
+from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Findings
+from featurestore.records.proofs import FixVerdict
 from jobs.history.window_collection import SCRAPE_DELAY
 from tools.service_recorder import pods
 from tools.service_recorder.kubectl import kubectl, list_objects

@@ -292,10 +292,12 @@ def _format_outcome(outcome: FindingOutcome, names: Names, until: datetime | Non
     result = outcome.reason
     if outcome.change is not None:
         interval = f"{format_change(outcome.low)} to {format_change(outcome.high)}"
-        measure = "Time running or waiting" if outcome.signal in PRESSURES else "Latency"
+        measure = "Waiting" if outcome.signal in PRESSURES else "Latency"
         result = f"{measure} {format_change(outcome.change)} (90 % interval {interval}). {result}"
     if receipt := outcome.receipt:
-        result += f" Fixed by {format_time(receipt.at, until)}. {receipt.description}"
+        result = (
+            result.removesuffix(outcome.reason) + f"Changed {format_time(receipt.at, until)}. {receipt.description}"
+        )
     return wording.OUTCOMES[outcome.verdict], _name_subject(outcome, names), result
 
 

@@ -17,11 +17,11 @@ from featurestore.problems.titles import (
 from featurestore.records.finding_parts import Action, FindingState, Severity
 from featurestore.records.findings import Dependency, Finding, Findings, Unexplained
 from featurestore.records.problems import Problem
+from featurestore.records.proofs import FixVerdict
 from pipeline.formats import (
     Names,
     count_noun,
     format_duration,
-    format_duration_change,
     format_share,
     join_names,
     join_workloads,
@@ -33,6 +33,7 @@ _MAX_CRITICAL: Final = 10
 _STATES: Final = {
     FindingState.ACTIVE: "Not fixed",
     FindingState.CHANGED: "Changed, and waiting for the load to return",
+    FindingState.PARTLY_FIXED: "Partly fixed",
     FindingState.QUIET: "No harm seen",
     FindingState.FIXED: "Fixed",
     FindingState.APART: "On separate nodes",
@@ -73,7 +74,7 @@ def outline_problems(
         if isinstance(origin, Unexplained) and problem.is_background:
             remedy = Item("Advice", advise_on_place(names[origin.victim], origin.fact))
         if origin.receipt and not step:
-            remedy = Item(remedy.label, remedy.text + _describe_callers_gain(origin, members, names))
+            remedy = Item(remedy.label, remedy.text + _describe_callers_gain(origin, names))
         if step and worst.is_consequence:
             remedy = Item(f"{remedy.label} for the possibly related problem", remedy.text)
         first = first_with_action.setdefault(problem.action, problem)
@@ -104,7 +105,7 @@ def read_last_harm(finding: Finding) -> datetime | None:
 def _describe_status(finding: Finding, findings: Findings, *, is_lasting: bool) -> str:
     until = findings.until
     text = _STATES[finding.state]
-    if finding.state is FindingState.CHANGED and finding.attempt and finding.attempt.relief:
+    if finding.state is FindingState.CHANGED and finding.proof and finding.proof.reliefs:
         text = "Changed, but not proven"
     if finding.state is not FindingState.ACTIVE:
         return f"{text} since {format_time(finding.since, until)}" if finding.since else text
@@ -122,23 +123,28 @@ def _describe_status(finding: Finding, findings: Findings, *, is_lasting: bool) 
 
 def _describe_attempt(members: Sequence[Finding], names: Names, until: datetime | None) -> str:
     """Return further sentences on what the last change was expected to do and has done, or ""."""
-    # A proof has its own measurements.
-    attempts = [each.attempt for each in members if each.attempt and (each.attempt.promise or not each.receipt)]
-    attempt = max(attempts, key=lambda each: (each.relief is not None, each.promise is not None), default=None)
-    if attempt is None:
+    proofs = [each.proof for each in members if each.proof]
+    # A fix has its own sentences, and a failed change is worth a mention only if somebody meant it as a fix.
+    proofs = [
+        each
+        for each in proofs
+        if each.promise
+        or each.verdict is FixVerdict.PARTLY_FIXED
+        or (each.verdict is not FixVerdict.FIXED and each.change.kind.is_deliberate)
+    ]
+    proof = max(proofs, key=lambda each: (bool(each.reliefs), each.promise is not None), default=None)
+    if proof is None:
         return ""
     text = ""
-    if promise := attempt.promise:
+    if promise := proof.promise:
         advice = promise.title.removesuffix(".")
         text += f' Promised: {format_share(promise.gain_share)} less harm, for "{advice}".'
-    if relief := attempt.relief:
-        values = f"took {format_duration_change(relief.before, relief.after)}"
-        if relief.is_waiting:
-            values = f"waited for {format_share(relief.before)} → {format_share(relief.after)} of the time"
-        gain = f"{format_share(1 - relief.remaining)} less" if relief.remaining < 1 else "no less"
+    for relief in proof.reliefs[:1]:
+        gain = f"{format_share(min(1 - relief.remaining, 1.0))} less" if relief.remaining < 1 else "no less"
+        workload = names.get(relief.before.workload, relief.before.workload)
         text += (
-            f" Measured since the change at {format_time(attempt.at, until)}: {gain} delay;"
-            f" {names[relief.workload]} {values} while the culprit was busy."
+            f" Measured since the change at {format_time(proof.change.at, until)}: {gain} delay;"
+            f" {workload} {relief.describe()} under the same load."
         )
     return text
 
@@ -176,26 +182,17 @@ def _describe_remedy(finding: Finding, action: Action | None, *, has_planned_pro
     return Item("Fix", f"None is needed now. {finding.obstacle}".strip())
 
 
-def _describe_callers_gain(origin: Finding, members: Sequence[Finding], names: Names) -> str:
+def _describe_callers_gain(origin: Finding, names: Names) -> str:
     """Return a further sentence for the proof of a fix, with the latency of the worst callers, or ""."""
-    changes = []
-    for caller in members:
-        if isinstance(caller, Dependency) and caller.linked_id == origin.id and caller.receipt:
-            before_s = caller.receipt.before.latency_s
-            after_s = caller.receipt.after.latency_s
-            if before_s and after_s:
-                changes.append(f"{names[caller.victim]} {format_duration_change(before_s, after_s)}")
-    return f" Latency of its callers: {join_names(changes, _MAX_CALLERS)}." if changes else ""
+    reliefs = origin.proof.reliefs if origin.proof else []
+    callers = [each for each in reliefs if each.before.workload != origin.victim]
+    changes = [f"{names.get(each.before.workload, each.before.workload)} {each.describe()}" for each in callers]
+    return f" Of its callers, {join_names(changes, _MAX_CALLERS)}." if changes else ""
 
 
 def describe_result(findings: Findings, problems: Sequence[ProblemCard]) -> str:
     """Summarise the problems in one sentence, without claiming more than was checked."""
     breakdown = findings.breakdown
-    if breakdown is None and (won := findings.improvement):
-        return (
-            f"Since {format_time(won.since, findings.until)}, the latency of {count_noun(won.services, 'service')} is"
-            f" {format_share(won.latency_gain)} lower on average. {_count_problems(findings, problems)}"
-        )
     if breakdown is None:
         return _count_problems(findings, problems)
     if breakdown.main_cause is None and findings.incidents:  # Waiting need not show in the latency.
@@ -234,7 +231,7 @@ def describe_state(finding: Finding) -> str:
         text += f" since {format_time(finding.since)}"
     if finding.receipt:
         return f"{text}. {finding.receipt.description}"
-    if finding.state is FindingState.CHANGED and finding.change:
+    if finding.state in (FindingState.CHANGED, FindingState.PARTLY_FIXED) and finding.change:
         return f"{text}. {finding.change.description}"
     if finding.obstacle:
         return f"{text}. {finding.obstacle}"

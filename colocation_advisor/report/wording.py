@@ -43,7 +43,12 @@ HARM_HELP: Final = (
 )
 SLOW_REQUESTS_HELP: Final = "Slow means above a fixed latency, which a few percent of requests usually exceed."
 
-OUTCOMES: Final = {"still_there": "still there", "fixed": "fixed", "too_early": "too early to tell"}
+OUTCOMES: Final = {
+    "still_there": "not fixed",
+    "partly_fixed": "partly fixed",
+    "fixed": "fixed",
+    "too_early": "too early to tell",
+}
 
 #: A victim is named if its loss is unknown for more than this share of the period.
 _NOTABLE_GAP_SHARE: Final = 0.1

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from featurestore.records.causes import CAUSES, Cause
 from featurestore.records.finding_parts import Acceptance, AcceptedAnnotation, FindingState
-from featurestore.records.findings import Finding, Findings, Subject
+from featurestore.records.findings import Dependency, Finding, Findings, Subject
 from featurestore.records.incidents import classify_resource
 from pipeline.workload_names import WorkloadName
 
@@ -36,10 +36,9 @@ def today() -> date:
 
 
 def identify_acceptance(finding: Finding) -> Subject:
-    """Return what accepts a finding's harm."""
-    return Subject(
-        Cause.NEIGHBOUR, finding.victim, finding.subject.aggressor, kind=classify_resource(finding.resource)
-    )
+    """Return what accepts a finding's harm: its victim, the culprit at the origin, and the kind of resource."""
+    culprit = finding.culprit if isinstance(finding, Dependency) else finding.subject.aggressor
+    return Subject(Cause.NEIGHBOUR, finding.victim, culprit, kind=classify_resource(finding.resource))
 
 
 def list_acceptable(findings: Findings) -> list[Subject]:
@@ -51,7 +50,11 @@ def list_acceptable(findings: Findings) -> list[Subject]:
 
 
 def add_acceptances(
-    findings: Findings, read_annotation: Callable[[str], str | None], cluster_uid: str, functions: Collection[str]
+    findings: Findings,
+    read_annotation: Callable[[str], str | None],
+    cluster_uid: str,
+    functions: Collection[str],
+    earlier: Findings | None = None,
 ) -> Findings:
     """Give each subject its ID and its date.
 
@@ -60,9 +63,11 @@ def add_acceptances(
         read_annotation: Returns the value on a workload, which may be empty, or None if it has no manifest.
         cluster_uid: The key. Without it, an aggressor of another namespace cannot be accepted.
         functions: The workloads whose names do not tell their namespace.
+        earlier: The last result. An ID that was accepted then stays valid for the same harm.
     """
     subjects = list_acceptable(findings)
     disruptive = _list_disruptive(findings)
+    in_use = _list_ids_in_use(findings, earlier or Findings())
     known_ids = defaultdict[str, set[str]](set)
     annotations = {}
     for victim in dict.fromkeys(subject.victim for subject in subjects):
@@ -79,13 +84,19 @@ def add_acceptances(
             key = cluster_uid if needs_key else ""
             ids = [_sign(key, subject.id) if key else subject.id, _sign(key, f"{subject.id} with disruptions")]
             known_ids[subject.victim].update(ids)
-            if subject in disruptive:
-                ids = ids[1:]
+            outdated = ids.pop(0) if subject in disruptive else ""
+            if in_use.get(subject) in annotation.dates.keys() - {outdated, *ids}:
+                ids.insert(0, in_use[subject])
             until = max((annotation.dates[each] for each in ids if each in annotation.dates), default=None)
             acceptances.append(Acceptance(ids[0], subject.victim, subject.aggressor, subject.kind, until))
+            if until is None and annotation.dates.get(outdated, date.min) >= today():
+                problem = f"{outdated} accepts only a slowdown, but pods or requests have failed; copy the new ID"
+                annotations[subject.victim] = replace(annotation, problem=annotation.problem or problem)
         elif annotation.dates:
             problem = "no culprit of another namespace is accepted without the permission to list namespaces"
             annotations[subject.victim] = replace(annotation, problem=annotation.problem or problem)
+    for record in acceptances:
+        known_ids[record.victim].add(record.id)
     for victim, annotation in annotations.items():
         unknown = [
             name for name, until in annotation.dates.items() if name not in known_ids[victim] and until >= today()
@@ -95,8 +106,13 @@ def add_acceptances(
                 f"{unknown[0]} is the ID of none of its present findings; copy the ID again, or remove the entry"
             )
             annotations[victim] = replace(annotation, problem=problem)
-    in_use = {victim: value for victim, value in annotations.items() if value.dates or value.problem}
-    return replace(findings, acceptances=acceptances, accepted_annotations=in_use)
+    annotations = {victim: value for victim, value in annotations.items() if value.dates or value.problem}
+    return replace(findings, acceptances=acceptances, accepted_annotations=annotations)
+
+
+def _list_ids_in_use(findings: Findings, earlier: Findings) -> dict[Subject, str]:
+    accepted = keep_acceptances(findings, earlier)
+    return {subject: record.id for subject, record in index_acceptances(accepted).items() if record.until}
 
 
 def keep_acceptances(findings: Findings, previous: Findings) -> Findings:

@@ -1,7 +1,7 @@
 """List the delay that callers inherited, and link it to the findings of the workloads in which it began."""
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from datetime import datetime
 
 import pyarrow as pa
@@ -46,8 +46,8 @@ def list_origins(loss: pa.Table, is_caller: Callable[[str], bool]) -> set[str]:
     return {row["path"].split()[-1] for row in rows if is_caller(row["victim"])}
 
 
-def link_dependencies(findings: Findings) -> Findings:
-    """Link each `Dependency` to the finding of its origin, once the findings have their severities.
+def link_dependencies(findings: Findings, background: Collection[str] = ()) -> Findings:
+    """Link each `Dependency` to the finding of its origin, given the IDs of those that nobody felt.
 
     A call that only the caller reports makes nobody a culprit, so it is not linked to background.
     """
@@ -55,7 +55,7 @@ def link_dependencies(findings: Findings) -> Findings:
     causes: list[Finding] = []
     for finding in findings.all_causes:
         origin = origins.get(finding.origin_id) if isinstance(finding, Dependency) else None
-        if isinstance(finding, Dependency) and origin and (finding.is_confirmed or not origin.is_background):
+        if isinstance(finding, Dependency) and origin and (finding.is_confirmed or origin.id not in background):
             causes.append(link_dependency(finding, origin))
         else:
             causes.append(finding)

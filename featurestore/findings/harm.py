@@ -14,8 +14,9 @@ from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame, to_records
 from featurestore.findings.dependencies import add_callers_cost
-from featurestore.findings.impact import add_impact
+from featurestore.findings.impact import rate_harm
 from featurestore.findings.loss_rows import NAMES, index_subjects, select_causes, select_loss
+from featurestore.findings.status import rate_period
 from featurestore.records.causes import CAUSES, Cause
 from featurestore.records.finding_parts import Account, Harm, LostTime
 from featurestore.records.findings import Finding, Findings, NoisyNeighbour, Subject
@@ -136,7 +137,14 @@ def find_main_origin(findings: Sequence[Finding]) -> str:
 
 
 def add_harm(findings: Findings, loss: pa.Table, period: Period) -> Findings:
-    """Make the findings report a period, given rows of `HOURLY_LOSS`. Their ranks, states and plan stay the same."""
+    """Make judged findings report a period, given rows of `HOURLY_LOSS`. Their states and plan stay the same."""
+    loss = select_loss(loss, period)
+    findings = add_callers_cost(sum_harm(findings, loss, period))
+    return rate_period(findings, rate_harm(findings.all_causes, loss))
+
+
+def sum_harm(findings: Findings, loss: pa.Table, period: Period) -> Findings:
+    """Set the harm of each finding in a period, and the accounts, given rows of `HOURLY_LOSS`."""
     loss = select_loss(loss, period)
     findings = replace(findings, since=period.since, until=period.until)
     harms = summarize_harm(loss)
@@ -156,7 +164,7 @@ def add_harm(findings: Findings, loss: pa.Table, period: Period) -> Findings:
             finding = replace(finding, wait_s=harm.wait_s, wait_s_per_day=per_day(harm.wait_s), measured_hours=hours)
         causes.append(finding)
     return replace(
-        add_impact(add_callers_cost(findings.with_causes(causes)), loss),
+        findings.with_causes(causes),
         lost_time=_build_account(loss, "request_s", findings.days),
         waiting=_build_account(loss, "wait_s", findings.days),
         gaps=_join_gaps(loss),

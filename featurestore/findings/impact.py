@@ -1,7 +1,7 @@
 """Judge each problem by what its victims felt. `featurestore.records.impact` has the terms and the thresholds.
 
-Findings are grouped first: all delay of one problem to one victim is one `Delay`. Its impact and its severity then
-apply to each of those findings.
+Findings are grouped first: all delay of one problem to one victim is one `Delay`. Its `Rating` then applies
+to each of those findings.
 """
 
 import dataclasses
@@ -15,7 +15,6 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
-from msgspec.structs import replace
 
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.arrow_conversion import to_codes, to_floats, to_mask
@@ -23,7 +22,7 @@ from featurestore.findings.loss_rows import index_subjects, select_causes
 from featurestore.numeric.minutes import MINUTES_PER_HOUR, MinuteIndex, flag_lasting
 from featurestore.records.causes import CAUSES, Cause
 from featurestore.records.finding_parts import Severity
-from featurestore.records.findings import CpuLimit, Finding, Findings, NoisyNeighbour
+from featurestore.records.findings import CpuLimit, Finding, NoisyNeighbour
 from featurestore.records.hourly_loss import Remainder
 from featurestore.records.impact import IMPACT, Spell
 from featurestore.records.verdicts import PRESSURES
@@ -258,35 +257,32 @@ def measure_delays(findings: Iterable[Finding], loss: pa.Table) -> Iterator[tupl
                 )
 
 
-def add_impact(findings: Findings, loss: pa.Table) -> Findings:
-    """Set `impact`, `severity` and `is_background`, given the findings' harm and the rows from which it is summed."""
+class Rating(NamedTuple):
+    """The `impact` of a finding's group, if it was measured, and the `level` of its harm, or None for background."""
+
+    impact: float | None = None
+    level: Severity | None = None
+
+
+def rate_harm(findings: Sequence[Finding], loss: pa.Table) -> dict[str, Rating]:
+    """Return the ratings by ID, given the findings' harm and the rows from which it is summed."""
+    findings = [finding for finding in findings if not finding.is_withdrawn]
     members = defaultdict[Group, list[Finding]](list)
-    for finding in findings.all_causes:
-        if not finding.is_withdrawn:
-            members[identify_group(finding)].append(finding)
+    for finding in findings:
+        members[identify_group(finding)].append(finding)
     impacts = {}
     levels = {group: _rate_without_delay(own) for group, own in members.items()}
     background = defaultdict[str, dict[Group, Delay]](dict)
-    for group, delay in measure_delays(findings.all_causes, loss):
+    for group, delay in measure_delays(findings, loss):
         impacts[group] = float(delay.measure_impacts().max())
         levels[group] = _pick_worst([levels[group], rate_delay(members[group], delay)])
         if levels[group] is None and not delay.is_waiting:
             background[group.victim][group] = delay
     for delays in background.values():
         levels |= dict.fromkeys(_list_parts_of_large_harm(delays), Severity.INFO)
-
-    def rate(finding: Finding) -> Finding:
-        if finding.is_withdrawn:
-            return finding
-        group = identify_group(finding)
-        severity = levels[group]
-        has_old_disruptions = finding.disruptions > 0 and not finding.harm.has_loss
-        is_background = severity is None and not (finding.stays_listed or has_old_disruptions)
-        if severity is None or (finding.has_consent and not finding.harm.is_disruptive):
-            severity = Severity.INFO
-        return replace(finding, impact=impacts.get(group), severity=severity, is_background=is_background)
-
-    return findings.with_causes(list(map(rate, findings.all_causes)))
+    return {
+        finding.id: Rating(impacts.get(group), levels[group]) for group, own in members.items() for finding in own
+    }
 
 
 def _list_parts_of_large_harm(delays: Mapping[Group, Delay]) -> list[Group]:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame, to_records
 from featurestore.findings.dependencies import list_dependencies
-from featurestore.findings.harm import add_harm, weigh_harm
+from featurestore.findings.harm import sum_harm, weigh_harm
 from featurestore.findings.loss_rows import list_periods
 from featurestore.incidents.history.occurrences import drop_repeated_plots, select_period, select_victims
 from featurestore.records.causes import Cause
@@ -122,7 +122,7 @@ class Evidence:
 def build_findings(
     evidence: Evidence, is_reported: Callable[[str], bool] | None = None, earlier: Sequence[Finding] = ()
 ) -> Findings:
-    """List the findings with their harm, severity and rank, but without their states.
+    """List the findings with their harm, but without their status.
 
     Args:
         evidence: What is known about the cluster.
@@ -190,7 +190,7 @@ def build_findings(
         notes=notes,
     ).with_causes([by_subject[subject] for subject in sorted(by_subject)])
     if evidence.period is not None:
-        findings = add_harm(findings, loss, evidence.period)
+        findings = sum_harm(findings, loss, evidence.period)
     return rank_findings(findings)
 
 

@@ -92,18 +92,14 @@ def _measure_victim(
     latency_s = sample["latency_s"].to_numpy() * stride
     split = split_loss(rows, latency_s, requests, np.zeros((len(sample), 0)), activity, activity)
     totals = {"hour": hours, "requests": rows.sum_by_hour(requests), "latency_s": rows.sum_by_hour(latency_s)}
-    places = rows.pod * len(hours) + rows.hour
     usual_s = totals["latency_s"]
-    for number, (cause, aggressor) in enumerate(zip(causes, aggressors, strict=True)):
+    for number, cause in enumerate(causes):
         sums = sum_hours(rows, split, number, activity[:, number])
         usual_s = usual_s - np.nan_to_num(sums.loss)
         is_affected = activity[:, number] >= BUSY_ACTIVITY
-        node, hour = aggressor.rows[["node", "hour"]].to_numpy().T
         columns: dict[str, Any] = totals | describe_latency_loss(sums)
         columns |= describe_slowdown(rows, sums, is_affected, sample["end"].to_numpy())
         columns["is_measured"] = np.isfinite(sums.loss)
-        columns["is_together"] = rows.sum_by_hour(np.isin(places, node * len(hours) + hour)) > 0
-        columns["is_busy"] = (np.bincount(hour, minlength=len(hours)) > 0) & (totals["requests"] > 0)
         yield pd.DataFrame(
             columns | {"cause": cause.cause.value, "victim": cause.victim, "aggressor": cause.aggressor}
         )

@@ -260,14 +260,12 @@ class Measurements:
     """The windows of a cluster, by workload.
 
     Attributes:
-        clock: Their minutes.
         windows: Rows of `pipeline.schemas.WINDOWS`. Each also has a `place`, which numbers the combinations of time
             and node, and `node_usage_cores`, the CPU usage there. Rows without a workload count towards that usage.
     """
 
     def __init__(self, windows: pa.Table) -> None:
         windows = windows.combine_chunks()  # Otherwise each take() would do this.
-        self.clock = Clock(windows)
         node = to_codes(windows["node"], unique_strings(windows["node"]))
         _, place = factorize_rows(to_micros(windows["time"]), node)
         of_pods = np.bincount(place, np.nan_to_num(_read_column(windows, "cpu_cores")))[place]
@@ -277,9 +275,19 @@ class Measurements:
         self._rows_of = group_rows(windows, "workload")
         self.workloads = frozenset(self._rows_of)
 
+    @cached_property
+    def clock(self) -> Clock:
+        """Their minutes. There must be a window."""
+        return Clock(self.windows)
+
     def read_traffic(self, workload: str, of_callers: tuple[Floats, Floats] | None = None) -> Traffic:
         """Return the `Traffic` of a workload, which may have no windows."""
         return Traffic(self.clock, self.windows.take(self._rows_of[workload]), of_callers)
+
+    def sum_by_place(self, column: str) -> Floats:
+        """Return the sum of a column over all pods of each place."""
+        values = np.nan_to_num(_read_column(self.windows, column))
+        return np.bincount(self.windows["place"].to_numpy(), values).astype(np.float64)
 
     def measure_nearby(self, workload: str, column: str, victim: Traffic) -> Floats:
         """Return a workload's usage on the nodes of a victim, summed over its pods and their time."""

@@ -28,7 +28,7 @@ from featurestore.records.verdicts import PRESSURES, Signal
 from featurestore.windows.least_squares import divide
 from featurestore.windows.panel.covariates import build_own_covariates
 from featurestore.windows.panel.panel import Panel, build_panel
-from featurestore.windows.panel.quiet_times import VictimRows, index_rows
+from featurestore.windows.panel.quiet_times import index_rows
 from featurestore.windows.panel.signals import read_latency
 from featurestore.windows.pooling.evidence import join_columns
 from featurestore.windows.pooling.slices import SliceEstimates
@@ -194,7 +194,7 @@ class _VictimLoss:
             columns |= {"wait_s": waits.loss, "affected_wait_s": waits.total, "usual_wait_s": waits.usual}
             columns["minutes"] = np.where(slower.loss > 0, columns["minutes"], encode_minutes(waits.by_minute))
             columns |= describe_slowdown(index, decisive, is_affected, end_s)
-            columns |= self._describe_circumstances(cause, is_affected)
+            columns["slowdown_weight"] = index.sum_by_hour(self._seconds * is_affected)
             columns["affected_pod_s"] = index.sum_by_hour(self._seconds * is_affected * counts_waiting)
             columns["is_measured"] = np.isfinite(decisive.loss)
             columns |= {"cause": cause.cause.value, "victim": cause.victim, "aggressor": cause.aggressor}
@@ -301,33 +301,3 @@ class _VictimLoss:
         if not is_measured.any():
             sums.loss[:] = np.nan
         return sums
-
-    def _describe_circumstances(self, cause: KnownCause, is_affected: Mask) -> dict[str, Any]:
-        panel = self._panel
-        others = _find_rows(panel, cause.aggressor)
-        aggressor = index_rows(panel, others)
-        activity = self._read_usage(cause, others)
-        # Many small pods on one node are busy together. See `Panel.busy_usage`.
-        on_node = pd.Series(activity).groupby(panel.cells(others)).transform("sum").to_numpy()
-        is_busy = np.maximum(activity, on_node / MAX_ACTIVITY) >= BUSY_ACTIVITY
-        pods_nearby = self._sum_nearby(others, np.ones(len(others), np.float32))
-        columns = {
-            "slowdown_weight": self._index.sum_by_hour(self._seconds * is_affected),
-            "is_together": self._index.sum_by_hour(pods_nearby) > 0,
-            "is_busy": aggressor.sum_by_hour(is_busy) > 0,
-            "node_cores": _average(self._index, self._node_cores, is_affected),
-            "aggressor_cores": _average(aggressor, panel.usage[others, 0], is_busy),
-        }
-        for role, rows, index in (("victim", self._rows, self._index), ("aggressor", others, aggressor)):
-            known = np.flatnonzero(np.isfinite(panel.pod_request[rows]))
-            in_order = known[np.argsort(index.window[known], kind="stable")]
-            for name, values in (("request", panel.pod_request), ("limit", panel.pod_limit)):
-                latest = np.full(index.n_hours, np.nan)
-                latest[index.hour[in_order]] = np.nan_to_num(values[rows[in_order]])
-                columns[f"{role}_{name}"] = latest.round(3)
-        return columns
-
-
-def _average(rows: VictimRows, values: Floats | Singles, is_counted: Mask) -> Floats:
-    counts = rows.sum_by_hour(is_counted)
-    return rows.sum_by_hour(np.where(is_counted, values, 0.0)) / np.where(counts > 0, counts, np.nan)

@@ -9,9 +9,10 @@ starts it again. If a proof has ended it early and is then undone, that harm nee
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
@@ -20,7 +21,9 @@ from featurestore.findings.acceptance import identify_acceptance, list_accepted
 from featurestore.findings.impact import Delay, Group, identify_group, measure_delays
 from featurestore.findings.loss_rows import index_subjects
 from featurestore.findings.ranking import omit_kind
+from featurestore.loss.traffic import Measurements
 from featurestore.numeric.coincidence import MARGIN_S
+from featurestore.numeric.minutes import MINUTES_PER_HOUR
 from featurestore.problems.grouping import list_suspects
 from featurestore.records.causes import CAUSES, Cause
 from featurestore.records.finding_parts import Severity
@@ -55,7 +58,8 @@ class AlertOptions:
         now: Its time.
         threshold: The impact over 60 minutes from which a slowdown alerts. A firing alert lasts down to half of it.
         function_namespaces: The Kubernetes namespace of each function.
-        trained: The end of the model's data. Only incidents are known after it.
+        trained: The end of the model's data. The cause of later harm is known only from incidents.
+        measurements: The newest windows, which show whether a slowdown has gone on since then.
         own_namespace: The namespace in which the advisor runs, or "" outside a cluster.
     """
 
@@ -64,6 +68,7 @@ class AlertOptions:
     function_namespaces: Mapping[str, str] = field(default_factory=dict)
     trained: datetime | None = None
     own_namespace: str = ""
+    measurements: Measurements | None = None
 
     def find_namespace(self, workload: str) -> str:
         """Return the namespace that is notified of harm to a workload."""
@@ -77,7 +82,7 @@ class _Trigger(NamedTuple):
         finding: The harmed finding.
         harm: What happened to its victim.
         last_harm: When that ended.
-        ends_at: When it no longer alerts, or None if only a later training can tell.
+        ends_at: When it no longer alerts, or None if only a later assessment can tell.
         incident: The incident in which it happened, if any.
         impact: For a slowdown, the impact of its last hour.
     """
@@ -239,8 +244,14 @@ class _Watch:
         if covered and last_harm <= covered:
             return None
         finding, incident = self._find_occurrence(findings, last_harm)
-        # A fit knows nothing about the time after its data, so that time is not calm yet.
-        known_until = options.now if incident else min(options.trained or options.now, options.now)
+        known_until = options.now
+        if options.trained and not incident:
+            # A fit knows nothing about the time after its data. The windows do, except for a function.
+            known_until = min(options.trained, options.now)
+            if measured := _follow_delay(options.measurements, finding.victim, delay, options.trained):
+                known_until = min(measured.until, options.now)
+                if self.is_firing and options.trained - last_harm < IMPACT.alert_duration:
+                    last_harm = max(last_harm, measured.last_slow or last_harm)
         is_lasting = self.is_firing and self.old is not None and self.old.is_repeat
         if known_until - last_harm >= (IMPACT.repeat_duration if is_lasting else IMPACT.alert_duration):
             return None
@@ -258,6 +269,33 @@ class _Watch:
                 if incident.start < at <= incident.last_seen + rounding:
                     return finding, incident
         return findings[0], None
+
+
+class _Continuation(NamedTuple):
+    """The time `until` which a victim was measured, and the end of the last minute in which it was still slow."""
+
+    until: datetime
+    last_slow: datetime | None
+
+
+def _follow_delay(cluster: Measurements | None, victim: str, delay: Delay, since: datetime) -> _Continuation | None:
+    """Look for at least half of a victim's latest delay from a time on. Return None if no windows measure it."""
+    if cluster is None or victim not in cluster.workloads:
+        return None
+    traffic = cluster.read_traffic(victim)
+    total, weight = (traffic.wait_s, traffic.pod_s) if delay.is_waiting else (traffic.latency_s, traffic.requests)
+    minutes = delay.minutes - traffic.clock.first
+    is_latest = (minutes > minutes[-1] - MINUTES_PER_HOUR) & (minutes >= 0) & (minutes < len(total))
+    is_latest &= delay.lost_s >= delay.lost_s[is_latest].sum() / max(is_latest.sum(), 1)
+    if not weight[minutes[is_latest]].any():
+        return None
+    halfway = (total[minutes[is_latest]].sum() - delay.lost_s[is_latest].sum() / 2) / weight[minutes[is_latest]].sum()
+    [spell] = IMPACT.alerting_replica
+    excess = np.convolve(total - halfway * weight, np.ones(spell.minutes))[: len(total)]
+    ends_s = 60 * (traffic.clock.first + np.arange(len(total)) + 1)
+    slow = ends_s[(excess > 0) & (total > halfway * weight) & (ends_s > since.timestamp())]
+    until = datetime.fromtimestamp(ends_s[weight > 0][-1], UTC)
+    return _Continuation(until, datetime.fromtimestamp(slow[-1], UTC) if len(slow) else None)
 
 
 def _open_alert(problem: Problem, namespace: str, triggers: Sequence[_Trigger], options: AlertOptions) -> Alert:

@@ -7,13 +7,14 @@ for the reported period, and changes no membership.
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Final
 
 from msgspec.structs import replace
 
 from featurestore.array_types import Floats
+from featurestore.findings.course import PLANNED_FOR
 from featurestore.findings.harm import rank_urgency
 from featurestore.findings.impact import is_only_estimated
 from featurestore.findings.ranking import shorten_names
@@ -25,7 +26,6 @@ from featurestore.numeric.coincidence import (
     to_periods,
 )
 from featurestore.problems.titles import write_title
-from featurestore.proofs.states import SHOWN_FOR
 from featurestore.records.causes import CAUSES, Cause, Scope
 from featurestore.records.finding_parts import ActionKind, FactKind, FindingState
 from featurestore.records.findings import (
@@ -51,9 +51,12 @@ _Periods = Sequence[tuple[datetime, datetime]]
 _TOGETHER: Final = 0.5
 
 
-def join_findings(findings: Findings, incidents: Iterable[Incident]) -> Findings:
-    """Set ``part_of`` and ``is_consequence`` of the findings whose calls or times link them to others."""
-    causes = _Causes(findings, incidents)
+def join_findings(findings: Findings, incidents: Iterable[Incident], background: Collection[str] = ()) -> Findings:
+    """Set ``part_of`` and ``is_consequence`` of the findings whose calls or times link them to others.
+
+    No finding joins one of the `background`, which has the IDs of those that nobody felt.
+    """
+    causes = _Causes([each for each in findings.all_causes if each.id not in background], incidents)
     periods = {finding.id: _list_periods(finding, findings.since) for finding in findings.other_causes}
     joined = []
     for finding in findings.other_causes:
@@ -63,7 +66,8 @@ def join_findings(findings: Findings, incidents: Iterable[Incident]) -> Findings
     problem_ids = _group_by_time(slowdowns, periods)
     joined = [replace(finding, part_of=problem_ids.get(finding.id, finding.part_of)) for finding in joined]
     by_id = {finding.id: finding for finding in (*findings.findings, *joined)}
-    return replace(findings, other_causes=[_join_origin(each, by_id, joined) for each in joined])
+    felt = [finding for finding in joined if finding.id not in background]
+    return replace(findings, other_causes=[_join_origin(each, by_id, felt) for each in joined])
 
 
 def _join_origin(finding: OtherCause, by_id: Mapping[str, Finding], others: Sequence[Finding]) -> OtherCause:
@@ -84,7 +88,7 @@ def _find_slowdown(finding: Dependency, others: Iterable[Finding]) -> Finding | 
         causes.append(Cause.ROLLOUT)
     minutes = _list_minutes(finding.periods)
     for other in (each for each in others if isinstance(each, ServiceSlowdown | SlowRollout)):
-        is_candidate = other.victim == finding.path[-1] and other.cause in causes and not other.is_background
+        is_candidate = other.victim == finding.path[-1] and other.cause in causes
         if (
             is_candidate
             and not other.is_consequence
@@ -94,23 +98,21 @@ def _find_slowdown(finding: Dependency, others: Iterable[Finding]) -> Finding | 
     return None
 
 
-def _leads_problem(finding: Finding, findings: Findings) -> bool:
+def _leads_problem(finding: Finding, others: Iterable[Finding]) -> bool:
     """Return False for inherited delay that joins the problem of its origin."""
-    return not isinstance(finding, Dependency) or not (
-        finding.linked_id or _find_slowdown(finding, findings.other_causes)
-    )
+    return not isinstance(finding, Dependency) or not (finding.linked_id or _find_slowdown(finding, others))
 
 
 class _Causes:
-    """The times at which the causes of the listed problems were active, by the IDs of those problems."""
+    """The times at which the causes of some findings were active, by the IDs of their problems."""
 
-    def __init__(self, findings: Findings, incidents: Iterable[Incident]) -> None:
+    def __init__(self, findings: Sequence[Finding], incidents: Iterable[Incident]) -> None:
         by_id = {incident.id: incident for incident in incidents}
         self._shortages = defaultdict[str, dict[str, Incident]](dict)
         self._slowdowns = defaultdict[str, list[tuple[datetime, datetime]]](list)
-        for finding in sorted(findings.all_causes, key=rank_urgency, reverse=True):
+        for finding in sorted(findings, key=rank_urgency, reverse=True):
             problem = finding.problem_subject.id
-            if finding.is_background or finding.is_withdrawn:
+            if finding.is_withdrawn:
                 continue
             if finding.cause is not Cause.UNKNOWN and CAUSES[finding.cause].alerts:
                 self._shortages[problem].update({name: by_id[name] for name in finding.incidents if name in by_id})
@@ -152,7 +154,8 @@ def find_coinciding_problem(findings: Findings, periods: _Periods) -> Problem | 
     """Return the listed problem that began and ended with some times in which a service was slow, if any."""
     if not periods:
         return None
-    name = _Causes(findings, findings.incidents).find_coinciding(to_periods(periods))
+    listed = [finding for finding in findings.all_causes if not finding.is_background]
+    name = _Causes(listed, findings.incidents).find_coinciding(to_periods(periods))
     return next((problem for problem in findings.problems if problem.id == name), None)
 
 
@@ -292,7 +295,7 @@ def _sum_up(
     crowd = _list_crowd(harmed)
     culprits = [] if _is_from_load(worst) else _unique(map(_find_culprit, own))
     suspects = _unique(name for each in harmed for name in list_suspects(each))
-    was_just_withdrawn = worst.is_withdrawn and not (until and worst.since and until - worst.since > SHOWN_FOR)
+    was_just_withdrawn = worst.is_withdrawn and not (until and worst.since and until - worst.since > PLANNED_FOR)
     problem = Problem(
         id=worst.problem_id,
         title="",
@@ -322,7 +325,7 @@ def _find_state(findings: Sequence[Finding]) -> FindingState:
     worst = findings[0]
     if worst.state is not FindingState.CHANGED:
         return worst.state
-    active = [each for each in findings if each.state is FindingState.ACTIVE]
+    active = [each for each in findings if each.state in (FindingState.ACTIVE, FindingState.PARTLY_FIXED)]
     changed = [each for each in findings if each.state is FindingState.CHANGED or each.state.is_proven]
 
     def sum_harm(part: Sequence[Finding]) -> tuple[float, ...]:

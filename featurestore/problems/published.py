@@ -4,8 +4,8 @@ The service saves the findings with their states and their plan as one document.
 neighbours, whose number grows with the square of the workloads, and which the pair table already holds.
 """
 
-from collections.abc import Mapping
-from datetime import datetime, timedelta
+from collections.abc import Callable, Mapping
+from datetime import UTC, datetime, timedelta
 from typing import Final
 
 import msgspec
@@ -15,16 +15,18 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame
+from featurestore.findings.course import read_courses
 from featurestore.findings.harm import add_harm
+from featurestore.findings.impact import rate_harm
 from featurestore.findings.loss_rows import filter_loss, select_loss
 from featurestore.findings.pair_plots import PairPlot
-from featurestore.findings.ranking import Evidence, build_findings, group_neighbours
+from featurestore.findings.ranking import Evidence, build_findings, group_neighbours, rank_findings
+from featurestore.findings.status import Case, add_status
 from featurestore.incidents.history.occurrences import drop_repeated_plots, select_period
+from featurestore.numeric.minutes import MinuteIndex
 from featurestore.problems.grouping import add_problems
-from featurestore.proofs.course import read_courses
-from featurestore.proofs.states import judge_state
 from featurestore.records.findings import Findings
-from featurestore.records.hourly_loss import DAY, floor_hour
+from featurestore.records.hourly_loss import DAY, SERVICES, Remainder, floor_hour
 from featurestore.records.incidents import Incident
 from featurestore.records.verdicts import Signal
 from featurestore.schemas import describe_usable_share
@@ -67,7 +69,7 @@ def read_findings(
         subjects = [finding.subject for finding in findings.findings]
         neighbours = group_neighbours(_for_all_node_types(tables["pairs"]), _list_workloads(tables), subjects)
         findings = replace(findings, neighbours=neighbours)
-    findings = replace(findings, kept_plans={}, term_choice=None)
+    findings = replace(findings, term_choice=None)
     period = period or find_recent_period(snapshot, cluster)
     if period is None:
         return add_problems(findings)
@@ -96,6 +98,9 @@ def find_recent_period(snapshot: Snapshot, cluster: str, length: timedelta = DAY
     loss = snapshot["hourly_loss"].select(["cluster", "hour", "last_seen"]).filter(pc.field("cluster") == cluster)
     incidents = _select_cluster(snapshot, "incidents", cluster)
     data_end = find_data_end(snapshot, cluster)
+    if measured_end := _find_measured_end(snapshot, cluster):  # Collections measure the time since the last fit.
+        is_later = data_end is None or measured_end > data_end + timedelta(minutes=1)
+        data_end = measured_end if is_later else data_end
     last_loss, last_incident = (pc.max(rows["last_seen"]).as_py() for rows in (loss, incidents))
     if data_end and last_loss and last_loss < data_end + timedelta(minutes=1):
         last_loss = min(last_loss, data_end)  # The loss is dated by the end of its minute.
@@ -113,9 +118,21 @@ def find_recent_period(snapshot: Snapshot, cluster: str, length: timedelta = DAY
     return Period(max(floor_hour(end - length), start), max(end, last_harm or end))
 
 
+def _find_measured_end(snapshot: Snapshot, cluster: str) -> datetime | None:
+    """Return the end of the last minute in which any traffic was measured."""
+    is_traffic = (pc.field("cluster") == cluster) & (pc.field("cause") == Remainder.TRAFFIC.value)
+    rows = snapshot["hourly_loss"].select(["cluster", "cause", "source", "hour", "hours", "minutes", "last_seen"])
+    rows = rows.filter(is_traffic & (pc.field("source") == SERVICES))
+    if not len(rows):
+        return None
+    minutes = MinuteIndex(rows.filter(pc.field("hour") == pc.max(rows["hour"]))).spread().minute
+    return datetime.fromtimestamp(60 * (int(minutes.max()) + 1), UTC)
+
+
 def encode_plan(findings: Findings) -> str:
     """Return the document that `read_plan` reads."""
-    return msgspec.json.encode(replace(findings, neighbours=[], incidents=[], baseline=None)).decode()
+    report = replace(findings, neighbours=[], incidents=[], baseline=None, chosen_fixes=[], changes=[], settings={})
+    return msgspec.json.encode(report).decode()
 
 
 def read_plan(snapshot: Snapshot, cluster: str) -> Findings | None:
@@ -172,10 +189,17 @@ def read_evidence(snapshot: Snapshot, cluster: str, length: timedelta = DAY) -> 
 
 def rank_model(snapshot: Snapshot, cluster: str) -> Findings:
     """Build a cluster's findings from a snapshot that has none saved. They know no changes, and have no plan."""
-    evidence = read_evidence(snapshot, cluster)
-    findings = build_findings(evidence)
-    courses = read_courses(findings, evidence)
-    return findings.with_causes([judge_state(finding, courses[finding.id]) for finding in findings.all_causes])
+    return judge_evidence(read_evidence(snapshot, cluster))
+
+
+def judge_evidence(evidence: Evidence, is_reported: Callable[[str], bool] | None = None) -> Findings:
+    """Apply `build_findings`, and give the findings the status that follows from their loss alone."""
+    findings = build_findings(evidence, is_reported)
+    causes = findings.all_causes
+    courses = read_courses(causes, evidence.loss, evidence.incidents, evidence.period)
+    ratings = rate_harm(causes, select_loss(evidence.loss, evidence.period) if evidence.period else evidence.loss)
+    cases = [Case(finding=each, course=courses[each.id], rating=ratings[each.id]) for each in causes]
+    return rank_findings(add_status(findings, cases))
 
 
 def _join_pair_details(tables: Mapping[str, pa.Table]) -> pd.DataFrame:

@@ -24,7 +24,7 @@ from featurestore.records.impact import IMPACT
 from featurestore.records.incidents import SharedResource
 from featurestore.records.problems import Problem
 from featurestore.records.shortage_wording import SHORTAGE_WORDING
-from featurestore.records.verdicts import Reason
+from featurestore.records.verdicts import Reason, Signal
 from pipeline.formats import (
     Names,
     capitalize,
@@ -265,12 +265,12 @@ def _name_resource(finding: Finding) -> str:
 def describe_effect(finding: Finding) -> str:
     """Say what a cause did in the period or, if that is not known, what it can do.
 
-    A solved slowdown quotes its receipt, because the period's mean can include the time after the fix.
+    A solved slowdown quotes its proof, because the period's mean can include the time after the fix.
     """
     harm = finding.harm
-    receipt = finding.receipt
-    if finding.is_solved and receipt and receipt.before.latency_s and not harm.is_disruptive:
-        return f"{format_duration(receipt.before.latency_s)} of latency before the fix"
+    relief = finding.proof.find_relief(finding.victim) if finding.proof else None
+    if finding.is_solved and relief and relief.before.signal is Signal.LATENCY and not harm.is_disruptive:
+        return f"{format_duration(relief.before.value)} of latency before the fix"
     if finding.slowdown is None and not harm.has_loss:
         return "no incident in this period"
     if not isinstance(finding, NoisyNeighbour):

@@ -1,7 +1,7 @@
 """Report what has become of the findings of an earlier scan, and at what price."""
 
 import math
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from datetime import datetime
 from typing import Final
 
@@ -9,19 +9,20 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from featurestore.proofs.fixes import Retest
 from featurestore.proofs.measurements import (
     History,
     measure_latencies,
     measure_usage,
     read_history,
 )
-from featurestore.records.finding_parts import BaselineCheck, FindingOutcome, FixVerdict, SideEffect
+from featurestore.proofs.selection import FixTests
+from featurestore.records.finding_parts import BaselineCheck, FindingOutcome, SideEffect
 from featurestore.records.findings import (
     Finding,
     Findings,
     NoisyNeighbour,
 )
+from featurestore.records.proofs import ChangeKind, FixVerdict, KnownChange, Proof
 from pipeline.formats import format_change
 from pipeline.workload_names import WorkloadName
 
@@ -38,18 +39,23 @@ def follow_names(before: Findings, windows: pa.Table) -> Findings:
     listed = [each for each in before.all_causes if not each.is_background]
     causes = [replace(_rename(each, current_names), since=each.since or before.until) for each in listed]
     usage = [replace(each, workload=_find_current_name(each.workload, current_names)) for each in before.cpu_usage]
-    return replace(before.with_causes(causes), cpu_usage=usage)
+    settings = {_find_current_name(name, current_names): each for name, each in before.settings.items()}
+    return replace(before.with_causes(causes), cpu_usage=usage, settings=settings)
 
 
-def compare_scans(
-    before: Findings, after: Findings, retests: Mapping[str, Retest], history: History
-) -> BaselineCheck:
-    """Word the present state of each earlier finding as its outcome, given the retests by ID."""
+def compare_scans(before: Findings, after: Findings, tests: FixTests, history: History) -> BaselineCheck:
+    """Give each finding of an earlier scan its outcome."""
     since = before.until
     assert since is not None
     earlier = {finding.id: finding for finding in before.all_causes}
-    outcomes = [_describe_outcome(each, retests[each.id]) for each in after.all_causes if each.id in earlier]
-    lasting = {outcome.id for outcome in outcomes if outcome.verdict is FixVerdict.STILL_THERE}
+    by_id = {finding.id: finding for finding in after.all_causes}
+    outcomes = []
+    for finding in (each for each in after.all_causes if each.id in earlier):
+        origin = by_id.get(getattr(finding, "linked_id", ""), finding)
+        outcomes.append(_describe_outcome(finding, _test_since(origin, earlier.get(origin.id), since, tests)))
+    lasting = {
+        outcome.id for outcome in outcomes if outcome.verdict in (FixVerdict.NOT_FIXED, FixVerdict.PARTLY_FIXED)
+    }
     relapsed = {name for name in lasting if earlier[name].state.is_proven}
     new_ranks = [
         each.rank for each in after.findings if each.id in relapsed or _is_new(each, earlier.get(each.id), since)
@@ -72,16 +78,23 @@ def _is_new(finding: NoisyNeighbour, earlier: Finding | None, since: datetime) -
     return did_harm_since and finding.disruptions > 0 and not earlier.disruptions
 
 
-def _describe_outcome(finding: Finding, retest: Retest) -> FindingOutcome:
-    verdict = FixVerdict.TOO_EARLY
+def _test_since(finding: Finding, earlier: Finding | None, since: datetime, tests: FixTests) -> Proof:
+    """Return a finding's proof. Without a change since the earlier scan, the same test shows whether harm goes on."""
+    proof = finding.proof
+    if proof and finding.needs_action and proof.verdict is FixVerdict.FIXED:
+        reason = "They no longer share a node, but no rule is known to keep them apart."
+        return replace(proof, verdict=FixVerdict.TOO_EARLY, reason=reason)
+    if proof and (proof.change.at >= since or proof.verdict is FixVerdict.FIXED):
+        return proof
+    unknown = KnownChange(kind=ChangeKind.REVISION, at=since)
+    proof = tests.build(finding).run(unknown, earlier.before if earlier else None, has_moved=False, earlier=None)
+    if proof.verdict in (FixVerdict.NOT_FIXED, FixVerdict.PARTLY_FIXED):
+        return replace(proof, verdict=FixVerdict.NOT_FIXED, reason="It did harm again.")
     reason = "There is no harm for now, but no known change rules out luck."
-    if finding.state.is_proven and not finding.needs_action:
-        verdict = FixVerdict.FIXED
-        reason = "Its hourly loss has ended."
-    elif retest.verdict is FixVerdict.STILL_THERE:
-        verdict = FixVerdict.STILL_THERE
-    if verdict is retest.verdict:
-        reason = retest.reason
+    return replace(proof, verdict=FixVerdict.TOO_EARLY, reason=reason)
+
+
+def _describe_outcome(finding: Finding, proof: Proof) -> FindingOutcome:
     subject = finding.subject
     outcome = FindingOutcome(
         id=finding.id,
@@ -90,17 +103,16 @@ def _describe_outcome(finding: Finding, retest: Retest) -> FindingOutcome:
         aggressor=subject.aggressor,
         node=subject.node,
         kind=subject.kind,
-        verdict=verdict,
-        reason=reason,
-        signal=retest.signal,
-        receipt=finding.receipt if verdict is FixVerdict.FIXED else None,
+        verdict=proof.verdict,
+        reason=proof.reason,
+        receipt=finding.receipt if proof.verdict is FixVerdict.FIXED else None,
     )
-    change = retest.change
-    if change is None or verdict is not retest.verdict:
+    relief = proof.find_relief(finding.victim)
+    if relief is None:
         return outcome
-    low = math.expm1(change.value - change.margin)
-    high = math.expm1(change.value + change.margin)
-    return replace(outcome, change=math.expm1(change.value), low=low, high=high)
+    change = relief.after.value / relief.before.value - 1
+    margin = math.hypot(relief.after.margin, (1 + change) * relief.before.margin) / relief.before.value
+    return replace(outcome, change=change, low=change - margin, high=change + margin, signal=relief.after.signal)
 
 
 def _compare_aggressors(before: Findings, history: History) -> Iterator[SideEffect]:

@@ -1,23 +1,20 @@
-"""Measure the circumstances of the findings in the windows, for choosing a remedy and for checking it later.
+"""Measure the circumstances of the findings in the windows, for choosing a remedy.
 
-A finding's cause is *active* while the aggressor is busy on any node or, for a CPU limit, while the victim's load is
-as high as when it was throttled. A window of the victim is *exposed* if the aggressor is busy on its node, or if it
-is throttled. It is *unexposed* if there is next to none of that, and *quiet* if its other neighbours are calm too.
-
-This runs for each finding after each collection, so the arithmetic uses arrays, which is much faster than on Series.
+A window of the victim is *exposed* if the aggressor is at work on its node. It is *unexposed* if the aggressor is
+almost idle there, and *quiet* if the other neighbours are calm too.
 """
 
 import math
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import cached_property
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 from scipy import special
 
 from featurestore import microseconds
@@ -36,30 +33,28 @@ from featurestore.loss.conditions import Conditions
 from featurestore.loss.traffic import Measurements
 from featurestore.numeric.latency import is_plausible_latency
 from featurestore.numeric.quantiles import sample_quantiles
-from featurestore.proofs.fixes import MeasuredValue
 from featurestore.records.finding_parts import (
-    Circumstances,
     Contention,
     ContentionKind,
     CpuUsage,
     Fact,
     Latency,
-    Reference,
     has_idle_cpus,
 )
 from featurestore.records.findings import (
-    CpuLimit,
     Dependency,
+    Finding,
     Findings,
     MemoryLimit,
     NoisyNeighbour,
     OtherCause,
     OvercommittedNode,
     OwnLoad,
+    SomeFinding,
     Unexplained,
 )
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
-from featurestore.records.incidents import Disruption, Incident, IncidentVictim, SharedResource
+from featurestore.records.incidents import Disruption, Incident, SharedResource
 from featurestore.records.verdicts import Signal
 from featurestore.schemas import USAGE_COLUMNS, WINDOW_MIN_EFFECT
 from featurestore.snapshot import index_memory_peaks
@@ -70,8 +65,8 @@ from pipeline.objects.workloads import is_batch
 from pipeline.records import Period
 from pipeline.schemas import MAX_RATIO, WINDOW_MEASUREMENTS, WINDOWS
 
-#: A window is exposed from this share of the busy level.
-EXPOSED: Final = 0.7
+#: A culprit is at work from this share of its busy level. Its usage falls a little when the victim gets its share.
+AT_WORK: Final = 0.7
 #: A window is unexposed up to this share of the busy level.
 UNEXPOSED: Final = 0.1
 #: A mean needs this many windows.
@@ -86,8 +81,6 @@ _CLEAR_WAIT: Final = 0.2
 _NO_WAIT: Final = 0.03
 #: With a larger share of throttled periods, a pod's pressure may come from its own limit.
 _MAX_THROTTLED: Final = 0.05
-#: A callee lacked a resource if the share of the time for which it was stalled rose by this much.
-_CLEAR_STALL: Final = 0.05
 #: A victim mainly runs more slowly if its CPU time leaves at most this share of the slowdown unexplained.
 _HARDLY_WAITS: Final = 1 / 3
 _RECENT: Final = timedelta(minutes=15)
@@ -101,7 +94,15 @@ _MIN_GROWTH: Final = 0.03
 #: Traffic is uneven if one replica gets this multiple of an equal share.
 _UNEVEN: Final = 1.5
 _SETTINGS: Final = ["cpu_request_cores", "cpu_limit_cores"]
+_MEASURED_FIELDS: Final = ("contention", "slow_request_shares", "grew_steadily", "underrequested", "fact")
 _NUMBERS: Final = ["seconds", *WINDOW_MEASUREMENTS, CLAIM_COLUMN]
+
+
+class MeasuredValue(NamedTuple):
+    """A value, and half the width of its 90 % interval."""
+
+    value: float
+    margin: float
 
 
 class History:
@@ -111,7 +112,10 @@ class History:
     and `busy_cpus`, their usage in cores including CPU steal.
     """
 
-    def __init__(self, windows: pa.Table, workloads: Collection[str]) -> None:
+    def __init__(
+        self, windows: pa.Table, workloads: Collection[str], memory_peaks: Mapping[str, float] | None = None
+    ) -> None:
+        self._memory_peaks = memory_peaks
         for field in WINDOWS.append(pa.field(CLAIM_COLUMN, pa.int8())):
             if field.name not in windows.column_names:
                 windows = windows.append_column(field, pa.nulls(len(windows), field.type))
@@ -149,39 +153,36 @@ class History:
     @cached_property
     def memory_peaks(self) -> dict[str, float]:
         """The most memory that one pod of each workload used, including the workloads that were not selected."""
-        return index_memory_peaks(measure_peaks(self.windows))
+        return dict(self._memory_peaks or index_memory_peaks(measure_peaks(self.windows)))
 
     @cached_property
-    def _measurements(self) -> Measurements:
+    def measurements(self) -> Measurements:
+        """The same windows by minute."""
         return Measurements(self.windows)
 
     def find_main_fact(self, workload: str, period: Period) -> Fact | None:
         """Return the main way in which a workload differed from its usual state in a period, if there is any."""
         if not len(self.windows):
             return None
-        traffic = self._measurements.read_traffic(workload)
+        traffic = self.measurements.read_traffic(workload)
         return next(iter(Conditions(traffic).list_facts(traffic.clock.select(period))), None)
 
-    def measure_exposure(self, finding: NoisyNeighbour | CpuLimit, busy_level: float) -> pd.DataFrame:
-        """Return the victim's windows that are evidence, with their `exposure` as a multiple of the busy level.
-
-        For a neighbour, they also say whether the cause `is_active`. All have the columns of `add_logarithms`.
-        """
+    def measure_exposure(self, finding: NoisyNeighbour, busy_level: float) -> pd.DataFrame:
+        """Return the victim's windows that are evidence, with their `exposure` as a multiple of the busy level."""
         rows = self.rows(finding.victim)
         claims = np.nan_to_num(read_column(rows, CLAIM_COLUMN)).astype(np.int64)
-        rows = rows[claims & (Claim.NO_EVIDENCE | Claim.CROWDED).value == 0]
-        if isinstance(finding, CpuLimit):
-            rows = add_logarithms(rows)
-            return rows.assign(exposure=rows["throttled_ratio"].fillna(0) / busy_level)
-        rows = _add_stretch(rows) if finding.is_from_pressure else add_logarithms(rows)
+        if finding.is_from_pressure:
+            pressure = read_column(rows, "cpu_pressure")
+            is_known = (pressure > 0) & (pressure <= MAX_RATIO) & (read_column(rows, "cpu_cores") >= MIN_CPU_CORES)
+        else:
+            is_known = is_plausible_latency(read_column(rows, "requests"), read_column(rows, "latency_sum_s"))
+        rows = rows[is_known & (claims & (Claim.NO_EVIDENCE | Claim.CROWDED).value == 0)]
         column = _usage_column(finding)
-        aggressor = self.rows(finding.aggressor)
-        on_node = _sum_at(aggressor, column, rows["place"].to_numpy())
+        on_node = _sum_at(self.rows(finding.aggressor), column, rows["place"].to_numpy())
         if finding.victim == finding.aggressor:
             on_node -= np.nan_to_num(read_column(rows, column))
-        is_busy = _sum_at(aggressor, column, aggressor["place"].to_numpy()) >= EXPOSED * busy_level
-        is_active = _is_among(read_times(rows), read_times(aggressor)[is_busy])
-        return rows.assign(exposure=on_node / busy_level, is_active=is_active)
+        exposed: pd.DataFrame = rows.assign(exposure=on_node / busy_level)
+        return exposed
 
     def measure_other_usage(self, workload: str) -> dict[str, float]:
         """Return the upper quartile of the cores that all other workloads use on each current node."""
@@ -278,34 +279,46 @@ def select_periods(rows: pd.DataFrame, periods: Sequence[tuple[datetime, datetim
     return rows.iloc[np.flatnonzero(((times >= bounds[:, 0]) & (times < bounds[:, 1])).any(axis=1))]
 
 
-def read_history(findings: Findings, windows: pa.Table) -> History:
+def read_history(findings: Findings, windows: pa.Table, memory_peaks: Mapping[str, float] | None = None) -> History:
     """Select the windows of the workloads in the findings, and of those on overcommitted nodes."""
     crowded = [each.node for each in findings.other_causes if isinstance(each, OvercommittedNode)]
     on_crowded_nodes = windows["workload"].filter(pc.is_in(windows["node"], pa.array(crowded, pa.string())))
     crowd = on_crowded_nodes.cast(pa.string()).unique().to_pylist()
-    return History(windows, _list_involved(findings).union(crowd))
+    return History(windows, _list_involved(findings).union(crowd), memory_peaks)
 
 
 def _list_involved(findings: Findings) -> set[str]:
     return {name for finding in findings.all_causes for name in (finding.subject.victim, finding.subject.aggressor)}
 
 
-def add_measurements(findings: Findings, history: History, functions: Collection[str] = ()) -> Findings:
-    """Add CPU usage, latencies, nodes, and each finding's contention and reference. Functions have no reference."""
+def add_measurements(
+    findings: Findings, history: History, functions: Collection[str] = (), earlier: Findings | None = None
+) -> Findings:
+    """Add CPU usage, latencies, nodes, and the circumstances of each finding. A function has no contention.
+
+    If the history has only the newest windows, what an `earlier` report has measured in the older ones is kept.
+    """
     windows = history.windows
     aggressors = {finding.aggressor for finding in findings.findings}
     involved = _list_involved(findings)
+    measured = {finding.id: finding for finding in earlier.all_causes} if earlier else {}
+    earlier_usage = {usage.workload: usage for usage in earlier.cpu_usage} if earlier else {}
     neighbours = [
-        each if each.victim in functions else _measure_neighbour(each, history, findings.incidents)
+        each if each.victim in functions else _copy_measured(each, measured) or _measure_neighbour(each, history)
         for each in findings.findings
     ]
-    others = [_measure_other_cause(finding, history, findings.incidents) for finding in findings.other_causes]
+    others = [
+        _copy_measured(each, measured) or _measure_other_cause(each, history, findings.incidents)
+        for each in findings.other_causes
+    ]
     for finding in others:
         if isinstance(finding, OvercommittedNode):
             involved.update(finding.underrequested)
     cpu_usage = []
     for name in sorted(involved):
         usage = measure_usage(name, history)
+        if (old := earlier_usage.get(name)) and (usage is None or usage.busy_cores < old.busy_cores):
+            usage = replace(usage or old, busy_cores=old.busy_cores, run_s=old.run_s)
         if usage and name in aggressors:
             usage = replace(usage, other_cores=history.measure_other_usage(name))
         if usage:
@@ -315,10 +328,25 @@ def add_measurements(findings: Findings, history: History, functions: Collection
         findings=neighbours,
         other_causes=others,
         cpu_usage=cpu_usage,
-        latencies=measure_latencies(windows),
+        latencies=earlier.latencies if earlier else measure_latencies(windows),
         nodes=history.recent_nodes or findings.nodes,
         notes=[*findings.notes, *_list_pressure_gaps(windows)],
     )
+
+
+def _copy_measured(finding: SomeFinding, measured: Mapping[str, Finding]) -> SomeFinding | None:
+    """Give a finding its earlier measurements, or return None if the evidence behind them has changed."""
+    earlier = measured.get(finding.id)
+    has_estimate = isinstance(finding, NoisyNeighbour) and finding.slowdown is not None
+    inputs = ("slowdown", "resource") if has_estimate else ("incidents", "periods", "worst")
+    if earlier is None or earlier.is_withdrawn:
+        return None
+    if any(getattr(finding, name, None) != getattr(earlier, name, None) for name in inputs):
+        return None
+    names: list[str] = [name for name in _MEASURED_FIELDS if name in finding.__struct_fields__]
+    if isinstance(finding, OwnLoad):
+        names.append("origin")
+    return replace(finding, **{name: getattr(earlier, name) for name in names})
 
 
 def _list_pressure_gaps(windows: pa.Table) -> Iterator[str]:
@@ -359,30 +387,18 @@ def add_logarithms(rows: pd.DataFrame) -> pd.DataFrame:
     return rows.assign(log_latency=np.log(latency), log_rate=np.log(rate))
 
 
-def _add_stretch(rows: pd.DataFrame) -> pd.DataFrame:
-    """Like `add_logarithms`, for the windows with pressure. See `Reference`."""
-    some = read_column(rows, "cpu_pressure")
-    full = read_column(rows, "cpu_full_pressure")
-    cores = read_column(rows, "cpu_cores")
-    waiting = np.where(full > 0, full, some) + np.nan_to_num(read_column(rows, "io_pressure"))
-    is_known = (some > 0) & (some <= MAX_RATIO) & (cores >= MIN_CPU_CORES)
-    cores = cores[is_known]
-    return rows[is_known].assign(log_latency=np.log1p(waiting[is_known] / cores), log_rate=np.log(cores))
-
-
-def estimate_mean(rows: pd.DataFrame, column: str) -> MeasuredValue | None:
-    """Estimate a column's mean over time by the method of batch means. Return None if there are too few windows."""
-    values = read_column(rows, column)
-    is_known = ~np.isnan(values)
-    _, time = np.unique(read_times(rows)[is_known], return_inverse=True)
-    by_time = np.bincount(time, values[is_known]) / np.bincount(time)
-    if len(by_time) < MIN_WINDOWS:
+def estimate_mean(times: Ints, totals: Floats, weights: Floats) -> MeasuredValue | None:
+    """Estimate sum(totals) / sum(weights) of some windows by batch means, or return None if they are too few."""
+    is_known = weights > 0
+    steps, step = np.unique(times[is_known], return_inverse=True)
+    if len(steps) < MIN_WINDOWS:
         return None
-    n_blocks = np.clip(len(by_time) // 2, MIN_WINDOWS, _MAX_BLOCKS)
-    blocks = np.array_split(by_time, n_blocks)
-    error = np.std([block.mean() for block in blocks], ddof=1) / np.sqrt(n_blocks)
-    margin = special.stdtrit(n_blocks - 1, 0.95) * error
-    return MeasuredValue(float(by_time.mean()), float(margin))
+    n_blocks = min(len(steps), _MAX_BLOCKS)
+    block = step * n_blocks // len(steps)
+    total, weight = (np.bincount(block, values[is_known]) for values in (totals, weights))
+    mean = total.sum() / weight.sum()
+    error = np.std(total - mean * weight, ddof=1) / weight.mean() / np.sqrt(n_blocks)
+    return MeasuredValue(float(mean), float(special.stdtrit(n_blocks - 1, 0.95) * error))
 
 
 def measure_latencies(windows: pa.Table) -> dict[str, Latency]:
@@ -409,7 +425,7 @@ def measure_usage(workload: str, history: History, after: "pd.Timestamp | None" 
     if after is not None:
         rows = rows[rows["time"] > after]
         first_time = rows["time"].min()
-    busy = _find_busy_level(rows["cpu_cores"])
+    busy = find_busy_level(read_column(rows, "cpu_cores"))
     if busy is None:
         return None
     request, limit = (read_column(rows, name)[-1] for name in _SETTINGS)
@@ -450,9 +466,8 @@ def _usage_column(finding: NoisyNeighbour) -> str:
     return USAGE_COLUMNS[finding.resource or "cpu"]
 
 
-def _find_busy_level(values: "pd.Series[float]") -> float | None:
+def find_busy_level(numbers: Floats) -> float | None:
     """Return the 90th percentile of the values that are not idle, if there are any."""
-    numbers = np.asarray(values, np.float64)
     is_active = numbers > _quantile(numbers, 0.99) / 4
     return _finite(_quantile(numbers[is_active], 0.9))
 
@@ -480,19 +495,16 @@ def _divide(above: Floats, below: Floats) -> float:
     return float(above[is_known].sum() / below[is_known].sum())
 
 
-def _measure_neighbour(finding: NoisyNeighbour, history: History, incidents: Sequence[Incident]) -> NoisyNeighbour:
+def _measure_neighbour(finding: NoisyNeighbour, history: History) -> NoisyNeighbour:
     if finding.contention:  # It comes from an earlier scan, which saw the harm.
         return finding
     if finding.slowdown is None:
         return replace(finding, contention=_diagnose_occurrence(finding))
     aggressor = history.rows(finding.aggressor)
-    busy = _find_busy_level(aggressor[_usage_column(finding)])
+    busy = find_busy_level(read_column(aggressor, _usage_column(finding)))
     if busy is None:
         return finding
     rows = history.measure_exposure(finding, busy)
-    occurrences = [each for each in incidents if each.id in finding.incidents]
-    injuries = list_injuries(finding.victim, occurrences, history.first_time)
-    finding = replace(finding, reference=_summarise_exposure(rows, aggressor, busy, injuries))
     finding = replace(finding, slow_request_shares=_measure_slow_requests(rows))
     return replace(finding, contention=_diagnose(finding, rows, aggressor))
 
@@ -500,7 +512,7 @@ def _measure_neighbour(finding: NoisyNeighbour, history: History, incidents: Seq
 def _measure_slow_requests(rows: pd.DataFrame) -> tuple[float, float] | None:
     """Return the share of slow requests in the quiet and in the exposed windows, if both are known."""
     shares = []
-    for part in (_select_quiet(rows), rows[read_column(rows, "exposure") >= EXPOSED]):
+    for part in (_select_quiet(rows), rows[read_column(rows, "exposure") >= AT_WORK]):
         slow = read_column(part, "slow_requests")
         requests = read_column(part, "requests")
         is_counted = np.isfinite(slow) & (requests > 0)
@@ -533,8 +545,6 @@ def _measure_other_cause(finding: OtherCause, history: History, incidents: Seque
         return replace(finding, grew_steadily=_grew_until_kill(history.rows(finding.victim), kills))
     if isinstance(finding, OvercommittedNode) and finding.resource in ("", SharedResource.CPU):
         return replace(finding, underrequested=history.find_underrequested(finding))
-    if isinstance(finding, CpuLimit) and finding.reference is None:
-        return replace(finding, reference=measure_reference(finding, history))
     if isinstance(finding, OwnLoad):
         return replace(finding, origin=_describe_imbalance(add_logarithms(history.rows(finding.victim))))
     if isinstance(finding, Dependency | Unexplained) and finding.periods:
@@ -577,110 +587,25 @@ def _describe_imbalance(rows: pd.DataFrame) -> str:
     return f"uneven traffic (one replica gets {format_share(share)} of the requests)"
 
 
-def measure_reference(
-    finding: NoisyNeighbour | CpuLimit,
-    history: History,
-    occurrences: Sequence[Incident] = (),
-    until: datetime | None = None,
-) -> Reference | None:
-    """Describe the exposed windows, optionally before a time. Return None if there are too few."""
-
-    def select(rows: pd.DataFrame) -> pd.DataFrame:
-        return rows if until is None else rows[rows["time"] < until]
-
-    aggressor = select(history.rows(finding.subject.aggressor))
-    if isinstance(finding, CpuLimit):
-        busy = _find_busy_level(select(history.rows(finding.victim))["throttled_ratio"])
-    else:
-        busy = _find_busy_level(aggressor[_usage_column(finding)])
-    if busy is None:
-        return None
-    covered = [each for each in occurrences if until is None or each.start < until]
-    injuries = list_injuries(finding.victim, covered, history.first_time)
-    return _summarise_exposure(select(history.measure_exposure(finding, busy)), aggressor, busy, injuries)
+def _measure_latency(rows: pd.DataFrame) -> float:
+    return _divide(read_column(rows, "latency_sum_s"), read_column(rows, "requests"))
 
 
-def list_injuries(
-    workload: str, incidents: Sequence[Incident], since: datetime | None = None
-) -> list[IncidentVictim]:
-    """Return a workload's entries in the incidents that slowed its requests, optionally from a time on."""
-    victims = [victim for each in incidents if since is None or each.start >= since for victim in each.victims]
-    return [victim for victim in victims if victim.workload == workload and victim.latency_s and victim.slow_requests]
-
-
-def measure_latency(rows: pd.DataFrame, injuries: Sequence[IncidentVictim] = ()) -> float | None:
-    """Return the mean latency in seconds of the requests in some windows and incidents, or None without any."""
-    measured = [(each.slow_requests, each.latency_s[1]) for each in injuries if each.latency_s]
-    requests = np.append(read_column(rows, "requests"), [count for count, _ in measured])
-    total_s = np.append(read_column(rows, "latency_sum_s"), [count * latency_s for count, latency_s in measured])
-    return _finite(_divide(total_s, requests))
-
-
-def _fit_load_slope(rows: pd.DataFrame, *covariates: Floats) -> float:
+def _fit_load_slope(rows: pd.DataFrame) -> float:
     intercept = np.ones(len(rows))
     log_rate = read_column(rows, "log_rate")
-    design = np.column_stack([log_rate - log_rate.mean(), *covariates, intercept])
+    design = np.column_stack([log_rate - log_rate.mean(), intercept])
     coefficients, *_ = np.linalg.lstsq(design, rows["log_latency"].to_numpy(), rcond=1e-9)
     return float(np.clip(coefficients[0], 0, 2))
 
 
 def _summarise_latency(rows: pd.DataFrame, load_slope: float) -> Latency | None:
-    level = estimate_mean(rows, "log_latency")
+    level = estimate_mean(read_times(rows), read_column(rows, "log_latency"), np.ones(len(rows)))
     if level is None:
         return None
     latency_s = float(np.exp(level.value))
     rate = float(np.exp(rows["log_rate"].mean()))
     return Latency(latency_s=latency_s, margin=level.margin, request_rate=rate, load_slope=load_slope)
-
-
-def select_active(rows: pd.DataFrame, exposed_rate: float) -> pd.DataFrame:
-    """Return those rows of `History.measure_exposure` in which the cause is active."""
-    if "is_active" in rows:
-        return rows[rows["is_active"]]
-    return rows[rows["log_rate"] >= math.log(EXPOSED * exposed_rate)]
-
-
-def measure_circumstances(rows: pd.DataFrame, aggressor: pd.DataFrame) -> Circumstances:
-    """Describe some windows of a victim, and those of its aggressor at the same times."""
-    meanwhile = _select_meanwhile(aggressor, rows)
-    settings = {}
-    for role, own in (("victim", rows), ("aggressor", meanwhile)):
-        request, limit = (read_column(own, name) for name in _SETTINGS)
-        for last in np.flatnonzero(~np.isnan(request))[-1:]:
-            settings[f"{role}_request"] = round(float(request[last]), 3)
-            settings[f"{role}_limit"] = round(float(np.nan_to_num(limit[last])), 3)
-    return Circumstances(
-        latency_s=measure_latency(rows),
-        is_together=bool(_is_among(rows["place"].to_numpy(), meanwhile["place"].to_numpy()).any()),
-        settings=settings,
-        aggressor_cores=_find_busy_level(meanwhile["cpu_cores"]),
-    )
-
-
-def _summarise_exposure(
-    rows: pd.DataFrame, aggressor: pd.DataFrame, busy_level: float, injuries: Sequence[IncidentVictim]
-) -> Reference | None:
-    exposed = rows[read_column(rows, "exposure") >= EXPOSED]
-    if exposed.empty:
-        return None
-    slope = _fit_load_slope(rows, np.minimum(read_column(rows, "exposure"), 1))
-    latency = _summarise_latency(exposed, slope)
-    if latency is None:
-        return None
-    active = select_active(rows, latency.request_rate)
-    share = exposed["time"].nunique() / active["time"].nunique()
-    limit = _finite(_median(exposed, "cpu_limit_cores"))
-    circumstances = measure_circumstances(exposed, aggressor)
-    if injuries:  # As in the hourly loss, an incident supplies the reported latency of its own minutes.
-        unclaimed = exposed[exposed[CLAIM_COLUMN].fillna(0) == 0]
-        circumstances = replace(circumstances, latency_s=measure_latency(unclaimed, injuries))
-    return Reference(
-        **asdict(latency),
-        busy_level=busy_level,
-        exposed_share=min(share, 1.0),
-        limit_cores=limit,
-        circumstances=circumstances,
-    )
 
 
 def _measure_utilisation(rows: pd.DataFrame) -> float:
@@ -714,7 +639,7 @@ def _select_quiet(rows: pd.DataFrame) -> pd.DataFrame:
 
 def _diagnose(finding: NoisyNeighbour, rows: pd.DataFrame, aggressor: pd.DataFrame) -> Contention:
     """Tell waiting for a CPU, which leaves the victim's CPU time unchanged, from running more slowly on it."""
-    exposed = rows[read_column(rows, "exposure") >= EXPOSED]
+    exposed = rows[read_column(rows, "exposure") >= AT_WORK]
     nodes = sorted(exposed["node"].unique())
     if finding.resource in ("network", "disk"):
         evidence = f"it follows the culprit's {finding.resource} usage"
@@ -730,7 +655,7 @@ def _diagnose(finding: NoisyNeighbour, rows: pd.DataFrame, aggressor: pd.DataFra
     utilisation = _measure_utilisation(exposed)
     # Compare the CPU time with the latency of the same windows, or an estimate that is too high passes for waiting.
     slowdown = finding.slowdown or 0.0
-    added_latency = (measure_latency(exposed) or np.nan) / (measure_latency(quiet) or np.nan) - 1
+    added_latency = _measure_latency(exposed) / _measure_latency(quiet) - 1
     if finding.low is not None and added_latency < slowdown:
         slowdown = max(added_latency, finding.low)
     unexplained = 1 - added_cpu_time / max(slowdown, WINDOW_MIN_EFFECT)

@@ -9,6 +9,7 @@ import msgspec
 
 from featurestore.records.causes import Cause
 from featurestore.records.incidents import IncidentConsumer, IncidentVictim, ResourceKind
+from featurestore.records.proofs import FixVerdict, Receipt
 from featurestore.records.verdicts import Signal
 
 
@@ -75,7 +76,7 @@ class ActionKind(StrEnum):
 
 
 class Severity(StrEnum):
-    """The severity of a finding, the worst first. `featurestore.findings.impact` decides it."""
+    """The severity of a finding, the worst first. `featurestore.findings.status` decides it."""
 
     CRITICAL = "critical"
     WARNING = "warning"
@@ -88,11 +89,12 @@ class Severity(StrEnum):
 
 
 class FindingState(StrEnum):
-    """The state of a finding at the end of the data. `featurestore.proofs.states` decides it."""
+    """The state of a finding at the end of the data. `featurestore.findings.status` decides it."""
 
     ACTIVE = "active"
     #: Changed, not yet tested.
     CHANGED = "changed"
+    PARTLY_FIXED = "partly_fixed"
     QUIET = "quiet"
     FIXED = "fixed"
     APART = "apart"
@@ -103,7 +105,7 @@ class FindingState(StrEnum):
     @property
     def is_open(self) -> bool:
         """Whether the harm may be going on."""
-        return self in (FindingState.ACTIVE, FindingState.CHANGED, FindingState.NOT_MEASURED)
+        return not self.is_proven and self not in (FindingState.QUIET, FindingState.WITHDRAWN)
 
     @property
     def is_proven(self) -> bool:
@@ -114,14 +116,6 @@ class FindingState(StrEnum):
     def label(self) -> str:
         """Its name in a sentence."""
         return "changed, not yet tested" if self is FindingState.CHANGED else self.value.replace("_", " ")
-
-
-class FixVerdict(StrEnum):
-    """What became of a finding of an earlier scan."""
-
-    FIXED = "fixed"
-    STILL_THERE = "still_there"
-    TOO_EARLY = "too_early"
 
 
 def count_spare_cpus(capacity: float) -> float:
@@ -330,102 +324,6 @@ class WorstOccurrence(msgspec.Struct, frozen=True, kw_only=True):
     above_request: list[IncidentConsumer] = []
 
 
-class ChangeKind(StrEnum):
-    """How the cluster has changed since a finding did harm."""
-
-    SETTINGS = "settings"
-    SEPARATION = "separation"
-
-
-class KnownChange(msgspec.Struct, frozen=True, kw_only=True):
-    """A change that may have fixed a finding.
-
-    Attributes:
-        kind: What has changed.
-        at: From when it has applied, or None if no pod shows that.
-        description: The change in sentences.
-        revision: Tells two scheduling rules apart, which have the same description.
-        is_remedy: Whether the plan expects it to end the harm.
-        is_restraint: Whether it makes the culprit take less.
-        keeps_apart: Whether the scheduler now has a reason to put the two on different nodes.
-        settings: The present requests and limits, as far as the windows show them.
-    """
-
-    kind: ChangeKind
-    at: datetime | None
-    description: str
-    revision: str = ""
-    is_remedy: bool = False
-    is_restraint: bool = False
-    keeps_apart: bool = False
-    settings: dict[str, float] = {}
-
-
-class Promise(msgspec.Struct, frozen=True):
-    """A fix that a plan has advised, and the share of its problem's harm that it was expected to remove."""
-
-    kind: ActionKind
-    title: str
-    gain_share: float
-
-
-class Relief(msgspec.Struct, frozen=True):
-    """The effect of a change on one workload while the culprit was busy.
-
-    Attributes:
-        workload: The victim, or one of its callers.
-        before: Its mean latency in seconds before the change or, if it `is_waiting`, its share of time spent waiting.
-        after: The same since the change.
-        remaining: The share of the delay that is left: 0.75 if 100 ms fell to 85 ms, and 40 ms are usual.
-        is_waiting: Whether it has no latency metric.
-    """
-
-    workload: str
-    before: float
-    after: float
-    remaining: float
-    is_waiting: bool
-
-
-class Attempt(msgspec.Struct, frozen=True):
-    """The time of a change against a finding, what the plan had promised for it, and what it did, if known."""
-
-    at: datetime
-    promise: Promise | None = None
-    relief: Relief | None = None
-
-
-class Circumstances(msgspec.Struct, frozen=True, kw_only=True):
-    """A finding before or after its fix, while the cause was active. None is unknown.
-
-    Attributes:
-        latency_s: The victim's mean latency.
-        is_together: Whether the victim and the aggressor shared a node.
-        settings: The known requests and limits, such as ``victim_request`` in cores or ``aggressor_memory_limit`` in
-            bytes. A limit of 0 means none.
-        aggressor_cores: The CPU usage of a busy pod of the aggressor.
-    """
-
-    latency_s: float | None = None
-    is_together: bool = True
-    settings: dict[str, float] = {}
-    aggressor_cores: float | None = None
-
-
-class Receipt(msgspec.Struct, frozen=True):
-    """The proof of a fix: by when it had happened, what was measured, and the same in sentences.
-
-    `remaining` is the slowdown that is left, and `interval` its 90 % interval, if they were measured.
-    """
-
-    at: datetime
-    before: Circumstances
-    after: Circumstances
-    description: str
-    remaining: float | None = None
-    interval: tuple[float, float] | None = None
-
-
 class LostTime(msgspec.Struct, frozen=True):
     """The seconds per day that were lost in a period, by cause.
 
@@ -512,24 +410,6 @@ class Latency(msgspec.Struct, frozen=True, kw_only=True):
     margin: float
     request_rate: float
     load_slope: float
-
-
-class Reference(Latency, frozen=True, kw_only=True):
-    """The victim's latency while it was exposed to the cause of a finding.
-
-    For a finding from pressure, a CPU second counts as a request, and the time spent running or waiting as latency.
-
-    Attributes:
-        busy_level: The usage of a busy pod of the aggressor, or the victim's throttled ratio at its worst times.
-        exposed_share: Share of the time with an active cause in which a pod of the victim was exposed to it.
-        limit_cores: The victim's CPU limit in the exposed windows, if it had one.
-        circumstances: What a receipt compares with.
-    """
-
-    busy_level: float
-    exposed_share: float
-    limit_cores: float | None
-    circumstances: Circumstances = Circumstances()
 
 
 class PodStarts(msgspec.Struct, frozen=True, kw_only=True):
@@ -716,16 +596,36 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
         return [edit for change in (*self.changes, *self.proposals) for edit in change.edits]
 
 
+class ChosenFix(msgspec.Struct, frozen=True, kw_only=True):
+    """A fix of the service's last plan, with what is needed to propose it again.
+
+    Attributes:
+        team: The namespace in whose plan it was, or "" for the cluster's plan.
+        action: The action before it was linked to those of other plans.
+        remedy: The name of the remedy that proposed it, or "".
+        share: The share of its problem's harm that it removed when it was first chosen.
+        stalls: Whether later rollouts were expected to stall.
+        room_cores: For a restraint of CPU, the room on the node from which its numbers follow.
+    """
+
+    team: str = ""
+    action: Action
+    remedy: str = ""
+    share: float = 0.0
+    stalls: bool = False
+    room_cores: float | None = None
+
+
 class FindingOutcome(msgspec.Struct, frozen=True, kw_only=True):
     """What became of a finding of an earlier scan. The fields up to `kind` identify it.
 
     Attributes:
         verdict: Whether it is fixed.
         reason: Why, in one sentence.
-        change: Change in the victim's mean latency while the cause is active, at equal load: -0.5 means half.
+        change: Change in the victim's mean latency while the trigger is present: -0.5 means half.
         low: Lower end of its 90 % interval.
         high: Upper end of that interval.
-        signal: What was measured. For pressure, the change is that of the time spent running or waiting.
+        signal: What was measured. For pressure, the change is that of the time spent waiting.
         receipt: The proof, if it is fixed.
     """
 
@@ -769,14 +669,6 @@ class BaselineCheck(msgspec.Struct, frozen=True):
     outcomes: list[FindingOutcome]
     new_findings: list[int]
     side_effects: list[SideEffect] = []
-
-
-class Improvement(msgspec.Struct, frozen=True):
-    """The share by which the latency of a number of `services` has fallen `since` a change, as a geometric mean."""
-
-    since: datetime
-    services: int
-    latency_gain: float
 
 
 class Acceptance(msgspec.Struct, frozen=True):

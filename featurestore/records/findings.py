@@ -18,20 +18,15 @@ from featurestore.records.finding_parts import (
     AcceptedAnnotation,
     Account,
     Action,
-    Attempt,
     BaselineCheck,
     Breakdown,
+    ChosenFix,
     Contention,
     CpuUsage,
     Fact,
     FindingState,
     Harm,
-    Improvement,
-    KnownChange,
     Latency,
-    Promise,
-    Receipt,
-    Reference,
     Severity,
     SlowRevision,
     WorstOccurrence,
@@ -44,9 +39,9 @@ from featurestore.records.incidents import (
     SharedResource,
     classify_resource,
 )
-from featurestore.records.kept_plans import PlanEntry
 from featurestore.records.load_curves import TermChoice
 from featurestore.records.problems import Alert, Problem
+from featurestore.records.proofs import KnownChange, Proof, Receipt, Reference, Value
 from featurestore.records.risks import Risk
 from featurestore.records.verdicts import PRESSURES, Reason, Signal, Verdict
 from featurestore.schemas import WINDOW_MIN_EFFECT
@@ -120,7 +115,7 @@ MEASURED_CAUSES: Final = (Cause.UNEXPLAINED, Cause.CROWDING, Cause.CPU_LIMIT, Ca
 
 
 class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
-    """What all causes have.
+    """What all causes have: their evidence, and the status that `featurestore.findings.status` derives from it.
 
     Attributes:
         id: The ID of its `subject`.
@@ -132,15 +127,20 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
         incidents: The IDs of its occurrences, in time order.
         disruptions: The kills, evictions and restarts in all of them, plus the number of those that had errors.
         harm: What was lost in the reported period. The slowdown covers the whole history.
-        impact: What its whole problem did to this victim in the worst hour of that period, if that was measured.
-            See `featurestore.records.impact`.
-        severity: How much that matters.
-        is_background: Whether that is too little to be listed. A problem is left out if all its findings are.
-        stays_listed: Whether it is never background, because users have been shown it or have acted on it.
         latency_cost_s_per_day: `request_s` divided by the length of the period in days.
         request_s: Extra latency in the reported period, summed over the victims' requests, if it is known.
         callers_cost_s_per_day: The delay that the victim's callers inherited from this finding, if any did.
-        settings: The requests and limits at its last clear harm, as in `Circumstances`.
+        origin: A more exact name of its cause, such as "CPU steal of 40 %", or "". It names no workload.
+        part_of: The ID of the problem that it has joined because of its times, or "".
+        is_consequence: Whether it merely began and ended with that problem.
+        has_consent: Whether its victim has accepted this slowdown by joining the pool for batch work.
+        proof: The test of the change that has fixed it, or of the last attempt to.
+        before: In a scan, its harm as ``scan --baseline`` compares it.
+        impact: What its whole problem did to this victim in the worst hour of the period, if that was measured.
+            See `featurestore.records.impact`. The status begins with this field.
+        severity: How much that matters.
+        is_background: Whether that is too little to be listed. A problem is left out if all its findings are.
+        stays_listed: Whether it is listed in any period, because it was felt, shown to users or acted on.
         state: What is true of it now.
         since: When that state began. All three times are None for a cause whose loss is not measured.
         first_seen: The first harm in the stored history.
@@ -149,14 +149,8 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
         obstacle: Why its cause needs no action although it may be active, or "".
         may_alert: Whether its victim still runs, and it was active when it was last measured. Once this is false,
             only new harm makes it true again.
-        change: The last known change that was made against it.
-        promises: The last fix of each kind that an earlier plan has advised for it.
-        attempt: How the last change went, even if it has failed.
-        receipt: The proof, if it is fixed or the two run apart.
-        origin: A more exact name of its cause, such as "CPU steal of 40 %", or "". It names no workload.
-        part_of: The ID of the problem that it has joined because of its times, or "".
-        is_consequence: Whether it merely began and ended with that problem.
-        has_consent: Whether its victim has accepted this slowdown by joining the pool for batch work.
+        change: The change of its `proof`.
+        receipt: That proof in sentences, if it is fixed or the two run apart.
     """
 
     id: str = ""
@@ -167,14 +161,19 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
     incidents: list[str] = []
     disruptions: int = 0
     harm: Harm = Harm()
+    latency_cost_s_per_day: float | None = None
+    request_s: float | None = None
+    callers_cost_s_per_day: float | None = None
+    origin: str = ""
+    part_of: str = ""
+    is_consequence: bool = False
+    has_consent: bool = False
+    proof: Proof | None = None
+    before: Reference | None = None
     impact: float | None = None
     severity: Severity = Severity.INFO
     is_background: bool = False
     stays_listed: bool = False
-    latency_cost_s_per_day: float | None = None
-    request_s: float | None = None
-    callers_cost_s_per_day: float | None = None
-    settings: dict[str, float] = {}
     state: FindingState = FindingState.ACTIVE
     since: datetime | None = None
     first_seen: datetime | None = None
@@ -183,13 +182,7 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
     obstacle: str = ""
     may_alert: bool = True
     change: KnownChange | None = None
-    promises: list[Promise] = []
-    attempt: Attempt | None = None
     receipt: Receipt | None = None
-    origin: str = ""
-    part_of: str = ""
-    is_consequence: bool = False
-    has_consent: bool = False
 
     def __post_init__(self) -> None:
         msgspec.structs.force_setattr(self, "kind", classify_finding(self.cause, self.resource))
@@ -275,9 +268,7 @@ class NoisyNeighbour(_Finding, frozen=True, kw_only=True, tag=Cause.NEIGHBOUR.va
         wait_s_per_day: The same per day.
         remote_slowdown: Slowdown of the victim's replicas on other nodes, which moving them does not remove.
         contention: How the aggressor slows the victim down, if the windows show it.
-        reference: The measurements with which ``scan --baseline`` compares.
         worst: Its worst occurrence, if it has any.
-        harmful_load: The aggressor's usage on the node at that time, as the windows measure it.
         is_in_crowd: Whether the aggressor only adds its share of the load, and is the culprit of no incident.
     """
 
@@ -300,9 +291,7 @@ class NoisyNeighbour(_Finding, frozen=True, kw_only=True, tag=Cause.NEIGHBOUR.va
     wait_s_per_day: float | None = None
     remote_slowdown: float | None = None
     contention: Contention | None = None
-    reference: Reference | None = None
     worst: WorstOccurrence | None = None
-    harmful_load: float | None = None
     is_in_crowd: bool = False
 
     @property
@@ -331,11 +320,9 @@ class CpuLimit(_Finding, frozen=True, kw_only=True, tag=Cause.CPU_LIMIT.value):
     """A workload that its own CPU limit throttles. The slowdown is that of its worst periods.
 
     Attributes:
-        reference: The measurements with which ``scan --baseline`` compares.
         periods: Start and end of the times in which the limit clearly slowed it down.
     """
 
-    reference: Reference | None = None
     periods: list[tuple[datetime, datetime]] = []
 
 
@@ -611,10 +598,11 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         alerts: What the service has alerted on, including the alerts that have ended. A scan has none.
         plan: What to do, the worst harm first. Advice without changes, and the action for functions, come last.
         team_plans: By harmed namespace, the plan that changes and names only its own workloads. A scan has none.
-        kept_plans: What the service remembers of `plan`, under "", and of `team_plans`. No report has any.
+        chosen_fixes: The fixes of `plan` and of `team_plans`, for the service's memory. No report has any.
+        changes: The changes to victims and culprits, and the added nodes. The service keeps them in its memory.
+        settings: The last known settings of those workloads, which it keeps there too.
         term_choice: Which terms the webhook may add where any load hurts, once that is forecast. No report has it.
         baseline: The answer to ``scan --baseline``.
-        improvement: What the services of a cluster in which any load hurts have won since a change, if anything.
         findings: The noisy neighbours, the most harmful in the period first. It includes fixed and quiet ones.
         gaps: The times of an hour or more in the period that have no data.
         lost_time: The request time that sharing nodes costs, if any is known.
@@ -648,10 +636,11 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     alerts: list[Alert] = []
     plan: list[Action] = []
     team_plans: dict[str, list[Action]] = {}
-    kept_plans: dict[str, list[PlanEntry]] = {}
+    chosen_fixes: list[ChosenFix] = []
+    changes: list[KnownChange] = []
+    settings: dict[str, dict[str, Value]] = {}
     term_choice: TermChoice | None = None
     baseline: BaselineCheck | None = None
-    improvement: Improvement | None = None
     findings: list[NoisyNeighbour] = []
     gaps: list[tuple[datetime, datetime]] = []
     lost_time: Account | None = None

@@ -42,8 +42,6 @@ AFFECTED: Final = [
     "affected_wait_s",
     "usual_wait_s",
 ]
-#: The CPU settings of a pod of each side at the end of the hour, in cores. A limit of 0 means none.
-SETTINGS: Final = ["victim_request", "victim_limit", "aggressor_request", "aggressor_limit"]
 
 
 class Remainder(StrEnum):
@@ -117,14 +115,9 @@ HOURLY_LOSS: Final = make_schema(
     affected_wait_s=_NUMBER,  # their waiting, without the parts of other causes
     usual_wait_s=_NUMBER,  # the same without this cause
     is_measured=pa.bool_(),  # whether harm would have been seen
-    is_together=pa.bool_(),  # whether the two shared a node
-    is_busy=pa.bool_(),  # whether the cause was busy on any node
     slowdown=_NUMBER,  # the pair's slowdown as this hour alone shows it; noise can make it negative
     slowdown_error=_NUMBER,  # its standard error
     slowdown_weight=_NUMBER,  # the pod seconds or activations behind it, including claimed ones
-    node_cores=_NUMBER,  # the CPU usage of the affected pods' nodes
-    aggressor_cores=_NUMBER,  # that of a busy pod of the aggressor
-    **dict.fromkeys(SETTINGS, _NUMBER),
 )
 
 

@@ -61,12 +61,3 @@ def _replace_rows(con: DuckDBPyConnection, table: str, cluster: str, rows: list[
     con.execute(f"DELETE FROM {table} WHERE cluster = ?", [cluster])
     schema = query_arrow(con, f"FROM {table} LIMIT 0").schema
     con.from_arrow(pa.Table.from_pylist(rows, schema)).insert_into(table)
-
-
-def has_open_findings(con: DuckDBPyConnection, cluster: str) -> bool:
-    """Return whether a finding with measured harm waits for a change, or for the test of one."""
-    query = """
-        FROM findings
-        WHERE cluster = ? AND since IS NOT NULL AND (needs_action OR state = 'changed') LIMIT 1
-    """
-    return con.execute(query, [cluster]).fetchone() is not None

@@ -13,8 +13,10 @@ from typing import Any
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
+from featurestore.microseconds import from_micros
 from featurestore.schemas import DETAIL_TABLES
 from featurestore.snapshot import TABLES
+from featurestore.store import loss_queries
 from featurestore.store.queries import query_arrow
 from pipeline.errors import BadInput
 
@@ -161,6 +163,13 @@ def list_models(con: DuckDBPyConnection, cluster: str) -> list[Model]:
 def get_active_model(con: DuckDBPyConnection, cluster: str) -> Model | None:
     """Return the cluster's active model, or None if it has no model yet."""
     return next((model for model in list_models(con, cluster) if model.active), None)
+
+
+def needs_early_fit(con: DuckDBPyConnection, cluster: str) -> bool:
+    """Return whether a service has become slow since the last fit of the windows, for no known reason."""
+    model = get_newest_model(con, cluster)
+    until = model.metrics.get("windows", {}).get("until") if model else None
+    return until is not None and loss_queries.has_unexplained_delay(con, cluster, from_micros(until))
 
 
 def get_newest_model(con: DuckDBPyConnection, cluster: str) -> Model | None:

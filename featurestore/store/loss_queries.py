@@ -7,6 +7,7 @@ from typing import Final
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
+from featurestore.records.causes import Cause
 from featurestore.records.hourly_loss import (
     AFFECTED,
     HOURLY_LOSS,
@@ -16,6 +17,7 @@ from featurestore.records.hourly_loss import (
     floor_hour,
     to_loss_table,
 )
+from featurestore.records.impact import IMPACT
 from featurestore.store.queries import query_arrow
 from pipeline.records import Period
 
@@ -46,20 +48,56 @@ PUBLISHED: Final = f"""
 """
 
 
-def read_loss(con: DuckDBPyConnection, cluster: str, since: datetime) -> pa.Table:
-    """Return a cluster's rows from a time on, and the earlier ones from which the states of its findings follow."""
+def read_loss(con: DuckDBPyConnection, cluster: str, since: datetime, traffic_since: datetime) -> pa.Table:
+    """Return a cluster's rows from a time on, and the earlier ones from which the status of its findings follows.
+
+    Those are the rows of its findings, and from `traffic_since` on also the traffic.
+    """
     query = f"""
         FROM hourly_loss
-        WHERE cluster = ? AND (hour >= ? OR is_measured IS NOT NULL OR NOT ({_IS_FITTED} OR {_IS_TRAFFIC}))
-        ORDER BY ALL
+        WHERE cluster = $cluster AND (
+            hour >= $since OR NOT ({_IS_FITTED} OR {_IS_TRAFFIC}) OR is_measured IS NOT NULL
+            OR (hour >= $traffic_since AND {_IS_TRAFFIC})
+        ) ORDER BY ALL
     """
-    return query_arrow(con, query, [cluster, floor_hour(since)]).select(HOURLY_LOSS.names).cast(HOURLY_LOSS)
+    values = {"cluster": cluster, "since": floor_hour(since), "traffic_since": floor_hour(traffic_since)}
+    return query_arrow(con, query, values).select(HOURLY_LOSS.names).cast(HOURLY_LOSS)
 
 
 def has_loss_before(con: DuckDBPyConnection, cluster: str, source: str, at: datetime) -> bool:
     """Return whether a source has rows in the hours before a time."""
     query = "FROM hourly_loss WHERE cluster = ? AND source = ? AND hour < ? LIMIT 1"
     return con.execute(query, [cluster, source, at]).fetchone() is not None
+
+
+def has_unexplained_delay(con: DuckDBPyConnection, cluster: str, since: datetime) -> bool:
+    """Return whether a service has become slower since a time, by more than the known causes have cost it.
+
+    The delay must be enough to prolong an alert, both against the hour before and against its last quarter.
+    """
+    query = f"""
+        WITH sums AS (
+            SELECT workload AS victim,
+                sum(latency_sum_s) FILTER ("time" >= $since) AS latency_s,
+                sum(requests) FILTER ("time" >= $since) AS requests,
+                sum(latency_sum_s) FILTER ("time" < $since) AS hour_s,
+                hour_s / sum(requests) FILTER ("time" < $since) AS of_hour,
+                sum(latency_sum_s) FILTER ("time" BETWEEN $since - INTERVAL 15 MINUTE AND $since)
+                    / sum(requests) FILTER ("time" BETWEEN $since - INTERVAL 15 MINUTE AND $since) AS of_quarter
+            FROM windows AS w
+            WHERE cluster = $cluster AND "time" >= $since - INTERVAL 1 HOUR AND w.requests > 0
+                AND isfinite(latency_sum_s)
+            GROUP BY ALL
+        ), explained AS (
+            SELECT victim, sum(request_s) AS known_s FROM hourly_loss
+            WHERE cluster = $cluster AND last_seen > $since AND cause <> '{Cause.UNEXPLAINED}' GROUP BY ALL
+        )
+        FROM sums LEFT JOIN explained USING (victim)
+        WHERE requests >= {IMPACT.min_requests}
+            AND latency_s - requests * greatest(of_hour, of_quarter) - coalesce(known_s, 0)
+                >= {IMPACT.alert / 2} * hour_s
+    """
+    return con.execute(query, {"cluster": cluster, "since": since}).fetchone() is not None
 
 
 def replace_loss(

@@ -12,6 +12,7 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.store.database import staging_connection
 from featurestore.store.queries import query_arrow
+from pipeline.records import Period
 
 _EARLIEST: Final = datetime.min.replace(tzinfo=UTC)
 _LATEST: Final = datetime.max.replace(tzinfo=UTC)
@@ -46,6 +47,15 @@ ORDER BY cluster, workload, node
 def read_peaks(con: DuckDBPyConnection, since: datetime, until: datetime) -> pa.Table:
     """Return the snapshot's table ``peaks`` for the stored windows that begin in a period, including its end."""
     return query_arrow(con, _PEAKS.format(windows="windows"), {"since": since, "until": until})
+
+
+def read_memory_peaks(con: DuckDBPyConnection, cluster: str, period: Period) -> dict[str, float]:
+    """Return the most memory that one pod of each workload used in a period."""
+    query = """
+        SELECT workload, max(memory_bytes) FROM windows
+        WHERE cluster = ? AND "time" >= ? AND "time" < ? AND isfinite(memory_bytes) GROUP BY ALL
+    """
+    return dict(con.execute(query, [cluster, period.since, period.until]).fetchall())
 
 
 def measure_peaks(windows: pa.Table, since: datetime = _EARLIEST, cluster: str = "") -> pa.Table:

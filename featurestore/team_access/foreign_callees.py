@@ -11,8 +11,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
+from featurestore.findings.course import Course
+from featurestore.findings.status import Case, judge
 from featurestore.records.causes import Cause
-from featurestore.records.finding_parts import Action, FindingState
+from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Dependency, Finding, Findings, Subject, identify_slow_callee, show_path
 from pipeline.workload_names import WorkloadName
 
@@ -63,20 +65,18 @@ def _merge(group: Sequence[Dependency], origin_id: str) -> Dependency:
     if _is_own(path):
         return replace(group[0], origin_id=origin_id)
     first_seen = min((each.first_seen for each in group if each.first_seen), default=None)
-    is_open = any(each.state.is_open for each in group)
-    return Dependency(
-        victim=group[0].victim,
-        path=path,
-        origin_id=origin_id,
-        address=path[-1],
-        periods=sorted({period for each in group for period in each.periods}),
-        state=FindingState.ACTIVE if is_open else FindingState.QUIET,
-        since=first_seen,
+    periods = sorted({period for each in group for period in each.periods})
+    merged = Dependency(victim=group[0].victim, path=path, origin_id=origin_id, address=path[-1], periods=periods)
+    course = Course(
         first_seen=first_seen,
         last_seen=max((each.last_seen for each in group if each.last_seen), default=None),
-        needs_action=any(each.needs_action for each in group),
-        stays_listed=any(each.stays_listed for each in group),
+        since=first_seen,
+        is_calm=not any(each.state.is_open for each in group),
+        is_forgotten=not any(each.needs_action for each in group),
     )
+    shown = judge(Case(finding=merged, course=course, is_known=any(each.stays_listed for each in group)))
+    assert isinstance(shown, Dependency)
+    return shown
 
 
 def _rename_rows(loss: pa.Table, subjects: dict[Subject, Subject]) -> pa.Table:

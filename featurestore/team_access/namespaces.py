@@ -20,21 +20,18 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
+from featurestore.findings.acceptance import identify_acceptance
 from featurestore.findings.harm import add_harm
 from featurestore.findings.pair_plots import PairPlot, Series
 from featurestore.findings.ranking import rank_findings
 from featurestore.problems import published
 from featurestore.problems.grouping import join_findings
-from featurestore.proofs.fixes import write_receipt
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import (
-    Acceptance,
     Action,
     ActionKind,
     Alternative,
-    Circumstances,
     Harm,
-    Receipt,
 )
 from featurestore.records.findings import (
     Dependency,
@@ -56,6 +53,7 @@ from featurestore.records.incidents import (
     sort_victims,
 )
 from featurestore.records.problems import Alert
+from featurestore.records.proofs import ChangeKind, KnownChange, Proof, write_receipt
 from featurestore.records.risks import Risk
 from featurestore.records.verdicts import Verdict
 from featurestore.snapshot import TABLES, Snapshot, empty_snapshot, iter_rows, map_function_namespaces
@@ -237,7 +235,9 @@ def restrict_snapshot(snapshot: Snapshot, namespace: Namespace, period: Period |
     tables["incidents"] = _encode_incidents(cluster, visible_incidents)
     if period := period or published.find_recent_period(select_harm(snapshot, namespace), cluster):
         findings = add_harm(findings, published.read_loss(selected, cluster, period), period)
-    tables["plans"] = _encode_findings(cluster, join_findings(view.show_findings(findings), visible_incidents))
+    findings = view.show_findings(findings)
+    background = {finding.id for finding in findings.all_causes if finding.is_background}
+    tables["plans"] = _encode_findings(cluster, join_findings(findings, visible_incidents, background))
     empty = empty_snapshot(snapshot.created, snapshot.version)
     return dataclasses.replace(empty, clusters=(cluster,), tables={**empty.tables, **tables})
 
@@ -344,11 +344,13 @@ class _TeamView:
         own_steps = len(findings.team_plans[self._namespace.name])
         actions = {each.id: self._show_action(each, new_ids, is_own=each.rank <= own_steps) for each in findings.plan}
         plan = [replace(actions[each.id], alternatives=_show_alternatives(each, actions)) for each in findings.plan]
+        # The culprit behind a foreign callee gets no alias.
+        named = {identify_acceptance(finding)[1:3] for finding in findings.all_causes}
         acceptances = [
-            Acceptance(each.id, each.victim, self._rename(each.aggressor), each.kind, each.until)
+            replace(each, aggressor=self._rename(each.aggressor) if (each.victim, each.aggressor) in named else "")
             for each in findings.acceptances
         ]
-        acceptances.sort(key=lambda each: (each.victim, each.aggressor, each.kind))
+        acceptances.sort(key=lambda each: (each.victim, each.aggressor, each.kind, each.id))
         inventory = findings.inventory and Inventory(**_read_fields(findings.inventory, visible_fields.INVENTORY))
         report = Findings(
             acceptances=acceptances, inventory=inventory, **_read_fields(findings, visible_fields.REPORT)
@@ -411,11 +413,24 @@ class _TeamView:
         elif isinstance(finding, NodeFinding):
             fields["detail"] = finding.detail
             fields["slowdown"] = None  # It is a mean over foreign victims too.
-        if own_roles == _ROLES and not isinstance(finding, Dependency):
-            fields["change"] = finding.change
-        if finding.receipt:
-            fields["receipt"] = _show_receipt(finding.receipt, own_roles)
+        if finding.proof:
+            proof = self._show_proof(
+                finding.proof, is_own=own_roles == _ROLES and not isinstance(finding, Dependency)
+            )
+            receipt = write_receipt(proof, finding.victim) if finding.receipt else None
+            fields |= {"proof": proof, "change": proof.change, "receipt": receipt}
         return type(finding)(**fields)
+
+    def _show_proof(self, proof: Proof, *, is_own: bool) -> Proof:
+        """Keep the team's own change and measurements. The promise may come from the cluster's plan."""
+        change = proof.change
+        if not (self._owns(change.target) if change.target else is_own):
+            description = "The change was made outside this namespace."
+            change = KnownChange(kind=ChangeKind.REVISION, at=change.at, description=description)
+        reliefs = [relief for relief in proof.reliefs if self._owns(relief.before.workload)]
+        return Proof(
+            change=change, verdict=proof.verdict, reason=proof.reason, reliefs=reliefs, is_apart=proof.is_apart
+        )
 
     def _list_own_roles(self, finding: Finding) -> tuple[str, ...]:
         """Return the roles that no foreign workload has in a finding."""
@@ -497,21 +512,6 @@ def _show_risk(risk: Risk) -> Risk:
         title = "Ask the platform team whether a higher request is safe."
         action = Action(kind=ActionKind.ASK_PLATFORM_TEAM, title=title, reason="", victims=[])
     return Risk(risk.kind, risk.workload, risk.nodes, risk.text, action)
-
-
-def _show_receipt(receipt: Receipt, own_roles: tuple[str, ...]) -> Receipt:
-    def show(state: Circumstances) -> Circumstances:
-        settings = {name: amount for name, amount in state.settings.items() if name.startswith(own_roles)}
-        latency_s = state.latency_s if "victim" in own_roles else None
-        return Circumstances(latency_s=latency_s, is_together=state.is_together, settings=settings)
-
-    if own_roles == _ROLES:
-        return receipt
-    unchanged = "No change in this namespace was seen."
-    remaining, interval = (receipt.remaining, receipt.interval) if "victim" in own_roles else (None, None)
-    return write_receipt(
-        receipt.at, show(receipt.before), show(receipt.after), remaining, interval, unchanged=unchanged
-    )
 
 
 def _show_alternatives(action: Action, visible: Mapping[str, Action]) -> list[Alternative]:

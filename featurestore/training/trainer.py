@@ -44,6 +44,7 @@ class Trainer:
         engine: Computes the fits.
         progress: Called with the completed and total work of the fits.
         publish: Publishes the snapshot once the model is saved. By default, it has no findings and no plan.
+            It gets the time from which the windows are new, or None if they have been fitted.
     """
 
     store: Store
@@ -52,7 +53,7 @@ class Trainer:
     now: Callable[[], datetime]
     engine: Engine
     progress: Progress = no_progress
-    publish: Callable[[], Snapshot] | None = None
+    publish: Callable[[datetime | None], Snapshot] | None = None
 
     def train(self, *, full: bool = False, deadline: float | None = None) -> TrainingReport:
         """Train on the cluster's new data, save the model and publish the snapshot.
@@ -116,9 +117,10 @@ class Trainer:
         self._save(result, model, held_back, finished)
         if active := self.store.read(lambda con: models.get_active_model(con, self.cluster)):
             update_loss(self.store, active)
-        snapshot = (
-            self.publish() if self.publish else publish_snapshot(self.store, self.config.snapshot_path, finished)
-        )
+        if self.publish and (result.changed or not windows.is_postponed):
+            snapshot = self.publish(finished if windows.is_postponed else None)
+        else:  # The collections have assessed all that is new.
+            snapshot = publish_snapshot(self.store, self.config.snapshot_path, finished)
         current_model = model if result.changed else previous or model
         return build_report(result, current_model, held_back, snapshot.version, duration)
 

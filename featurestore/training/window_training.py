@@ -19,13 +19,14 @@ from featurestore.arrow_conversion import from_frame, to_frame
 from featurestore.microseconds import from_micros, to_micros
 from featurestore.profiles.function_profiles import AMOUNTS
 from featurestore.profiles.workload_profiles import build_workload_profiles
-from featurestore.records.hourly_loss import RETENTION
+from featurestore.records.hourly_loss import DAY, HOUR, RETENTION
+from featurestore.records.impact import IMPACT
 from featurestore.records.verdicts import PairStatus
 from featurestore.registry import models
 from featurestore.registry.models import Model
 from featurestore.registry.slices import compute_fingerprint, digest_code, list_slices, write_lock
 from featurestore.schemas import DETAIL_TABLES, PARTLY_ASSESSED, WINDOW_PAIRS
-from featurestore.store import incident_queries, queries, window_queries
+from featurestore.store import incident_queries, loss_queries, queries, window_queries
 from featurestore.store.database import Store
 from featurestore.training import window_slices
 from featurestore.training.config import TrainingConfig
@@ -33,6 +34,7 @@ from featurestore.training.engines.base import Engine, Progress, TrainingResult
 from featurestore.training.engines.output_tables import table_schema
 from featurestore.verdict_rules import check_incidents
 from featurestore.windows.analysis import pool_slices
+from pipeline.records import Period
 
 #: Key of the window estimator's entries in a model's metrics.
 WINDOWS_METRIC = "windows"
@@ -51,11 +53,13 @@ class WindowResult:
         tables: Model tables by name, including this estimator's rows of ``pairs``. Empty if there are no windows.
         metrics: JSON values to store with the model. Empty if there are no windows.
         reason: Why this part differs from that of the previous model, or "" if it does not.
+        is_postponed: Whether there are new windows, which wait for a later fit.
     """
 
     tables: Mapping[str, pa.Table]
     metrics: Mapping[str, Any]
     reason: str = ""
+    is_postponed: bool = False
 
     @property
     def period(self) -> tuple[int, int]:
@@ -74,11 +78,16 @@ def train_windows(
     *,
     full: bool,
 ) -> WindowResult:
-    """Fit the days of windows that changed, or with `full` all that are stored, and pool them."""
+    """Fit the days of windows that changed, or with `full` all that are stored, and pool them.
+
+    While collections follow the cluster, that happens once an hour, or when a service is slow for no known reason.
+    """
     before = previous.metrics.get(WINDOWS_METRIC) if previous else None
     period = store.read(lambda con: window_queries.choose_period(con, cluster, now, config.period))
     if period is None:
         return WindowResult({}, {}, "the windows have expired" if before else "")
+    if before and not full and store.read(lambda con: _can_wait(con, cluster, before, period)):
+        return replace(store.read(lambda con: read_previous_result(con, previous)), is_postponed=True)
     plan = store.read(lambda con: window_slices.plan_slices(con, cluster, now))
     calls = store.read(lambda con: queries.read_workload_calls(con, cluster))
     # A culprit is remembered after the training period, like a finding.
@@ -112,6 +121,8 @@ def train_windows(
     reasons = Counter(analysis.workload_assessments["reason"].to_pylist())
     metrics = {
         "inputs": inputs,
+        "code": digest_code(),
+        "settled_rows": store.read(lambda con: _count_settled(con, cluster, period.until)),
         "rows": sum(part.rows for part in recent),
         "calls": len(calls),
         "since": to_micros(period.since),
@@ -121,6 +132,26 @@ def train_windows(
         "unassessed": dict(reasons),
     }
     return WindowResult(tables, metrics, f"windows: fitted {len(plan.to_fit):,} of {len(parts):,} slices")
+
+
+def _can_wait(con: DuckDBPyConnection, cluster: str, fitted: Mapping[str, Any], period: Period) -> bool:
+    """Return whether the windows since the last fit are few, and the collections have explained what they show."""
+    until = from_micros(fitted["until"])
+    searched = incident_queries.read_searched_until(con, cluster)
+    return (
+        until < period.until < until + HOUR
+        and period.until - period.since >= IMPACT.short_history
+        and searched is not None
+        and searched >= period.until
+        and fitted.get("code") == digest_code()
+        and fitted["settled_rows"] == _count_settled(con, cluster, until)
+        and not loss_queries.has_unexplained_delay(con, cluster, until)
+    )
+
+
+def _count_settled(con: DuckDBPyConnection, cluster: str, until: datetime) -> int:
+    """Count the windows of a day that only a refilled gap or an import can change."""
+    return window_queries.count_windows(con, cluster, Period(until - DAY - HOUR, until - HOUR))
 
 
 def _build_profiles(store: Store, cluster: str, now: datetime, config: TrainingConfig) -> pa.Table:

@@ -37,6 +37,11 @@ class StoreSettings(SettingsGroup):
         return self.path.parent / f"{self.path.stem}.snapshot"
 
     @property
+    def fit_request(self) -> Path:
+        """The file by which a collection asks the scheduler for a training."""
+        return self.path.parent / f"{self.path.stem}.fit-request"
+
+    @property
     def spool(self) -> Path:
         """The directory for API result pages and decisions that are not yet in the database."""
         return self.path.parent / f"{self.path.stem}.spool"

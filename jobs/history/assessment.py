@@ -19,26 +19,24 @@ from msgspec.structs import replace
 from featurestore.arrow_conversion import to_frame, to_records
 from featurestore.findings import acceptance
 from featurestore.findings.cluster_load import read_cluster_load
-from featurestore.findings.dependencies import add_callers_cost, group_callers, link_dependencies, list_origins
-from featurestore.findings.impact import add_impact
+from featurestore.findings.course import Course, read_courses
+from featurestore.findings.dependencies import add_callers_cost, link_dependencies, list_origins
+from featurestore.findings.impact import list_felt, rate_harm
 from featurestore.findings.loss_rows import select_loss
 from featurestore.findings.memory_excess import MemoryExcess, find_memory_excess
-from featurestore.findings.ranking import Evidence, build_findings
+from featurestore.findings.ranking import Evidence, build_findings, rank_findings
+from featurestore.findings.status import Case, add_status, has_been_silent, list_unsupported
 from featurestore.incidents.history.claims import list_claims, mark_windows
 from featurestore.problems.alerts import AlertOptions, update_alerts
 from featurestore.problems.grouping import add_problems, join_findings, link_actions
-from featurestore.proofs import baseline_check, retest
-from featurestore.proofs.attempts import add_result, find_attempt, list_promises
-from featurestore.proofs.caller_states import follow_origins
-from featurestore.proofs.course import Course, read_courses, read_proof
-from featurestore.proofs.fixes import Retest
-from featurestore.proofs.improvement import measure_improvement
+from featurestore.problems.published import judge_evidence
+from featurestore.proofs import baseline_check, changes, obstacles
 from featurestore.proofs.measurements import History, add_measurements, read_history
-from featurestore.proofs.relief import check_proof, measure_load_test
-from featurestore.proofs.states import apply_consent, excuse_background, judge_state, keep_listed, keep_unsupported
-from featurestore.records.finding_parts import FixVerdict, KnownChange
+from featurestore.proofs.selection import FixTests, Prover
 from featurestore.records.findings import CpuLimit, Finding, Findings, NoisyNeighbour
+from featurestore.records.hourly_loss import DAY, RETENTION
 from featurestore.records.load_curves import LoadCurve, TermChoice, read_curves
+from featurestore.records.memory import Memory
 from featurestore.store import window_queries
 from featurestore.store.database import Store
 from featurestore.store.workload_peaks import measure_peaks
@@ -47,8 +45,8 @@ from pipeline.objects.cluster_state import ClusterState, Throttling
 from pipeline.records import Period
 from pipeline.workload_names import WorkloadName
 from rules.remedies import functions as function_remedy
+from rules.remedies import known_changes
 from rules.remedies.delivery.helm_values import ValuesFinder
-from rules.remedies.known_changes import describe_removal, is_job_finished, is_kept_apart, recognise_change
 from rules.remedies.memory_risks import list_risks
 from rules.remedies.model.cluster import Cluster
 from rules.remedies.model.errors import ErrorBoundary
@@ -57,6 +55,7 @@ from rules.remedies.options.batch_pool import is_accepted_harm
 from rules.remedies.options.reserve import list_unprotected
 from rules.remedies.options.restrain import is_advisor
 from rules.remedies.plan import add_plan, build_state
+from rules.remedies.state import PlanState
 from rules.remedies.webhook_terms import choose_terms
 from rules.view.policy_settings import Mode
 
@@ -64,6 +63,8 @@ from rules.view.policy_settings import Mode
 MAX_WINDOWS: Final = 2_500_000
 #: The throttling by container is read for this long before the end of a workload's worst window.
 _THROTTLING_PERIOD: Final = timedelta(hours=1)
+#: A finding stays listed, and keeps its fix, if it was felt in this much time before the end of the period.
+_REMEMBERED: Final = 7 * DAY
 _ALL_TIME: Final = Period(datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC))
 
 #: Reads the throttling by container of one pod in a period, or raises a `ColocationError`.
@@ -85,9 +86,11 @@ class AssessmentOptions:
             The workloads that a reported victim waited for are reported too.
         planned_for: The only workload whose problems need a plan, or "".
         baseline: The findings of an earlier scan, each of which gets an outcome.
-        previous: The service's last findings, which remember the changes that the windows no longer show.
+        previous: The service's last report.
+        memory: The service's memory. By default, it is what the `baseline` or the `previous` report holds.
+        memory_peaks: The most memory that a pod of each workload has used, if the windows are only the newest.
         own_runs: When each scheduled job of the service ran.
-        checks_all: Whether every fix of its last plan is checked, and not only those whose problems have changed.
+        keeps_measurements: Whether the findings without new harm keep what the `previous` report has measured.
         alerting: How the service updates its alerts. A scan has none.
         functions: The workloads that are functions. The webhook is their remedy.
         mode: The webhook's mode for their pods, or None if it serves another cluster.
@@ -107,8 +110,10 @@ class AssessmentOptions:
     planned_for: str = ""
     baseline: Findings | None = None
     previous: Findings | None = None
+    memory: Memory | None = None
+    memory_peaks: Mapping[str, float] | None = None
     own_runs: Mapping[str, Sequence[Period]] | None = None
-    checks_all: bool = True
+    keeps_measurements: bool = False
     alerting: AlertOptions | None = None
     functions: Collection[str] = ()
     mode: Mode | None = "observe"
@@ -147,47 +152,59 @@ def complete_findings(
     findings: Findings, evidence: Evidence, windows: pa.Table, options: AssessmentOptions
 ) -> Findings:
     """Apply the stages of `assess` that follow `build_findings`."""
-    baseline = options.baseline
+    earlier = options.baseline or options.previous or Findings()
+    memory = options.memory or Memory.of(earlier)
+    loss = select_loss(evidence.loss, evidence.period or _ALL_TIME)
 
     # Under which circumstances.
     claims = list_claims(evidence.incidents, _ALL_TIME)
-    history = read_history(findings, mark_windows(windows, claims))
-    findings = add_measurements(findings, history, options.functions)
+    history = read_history(findings, mark_windows(windows, claims), options.memory_peaks)
+    findings = add_measurements(findings, history, options.functions, earlier if options.keeps_measurements else None)
     excess = _find_excess(history, evidence.period, options)
     cluster, api_note = _read_cluster(findings, windows, options, has_risks=bool(excess))
 
-    # Whether it is fixed or accepted.
-    findings, retests = _add_states(findings, evidence, history, cluster, baseline, options.previous)
-    if options.previous:
-        findings = keep_unsupported(options.previous, findings)
-    findings, retests = _follow_calls(findings, history, baseline or options.previous, retests)
-    if baseline:
-        findings = replace(findings, baseline=baseline_check.compare_scans(baseline, findings, retests, history))
-    services = list(filter(options.is_reported, _read_load_curves(evidence)))
-    findings = replace(findings, improvement=measure_improvement(findings, history.windows, services, baseline))
+    # Which findings belong together.
+    unfelt = {name for name, rating in rate_harm(findings.all_causes, loss).items() if rating.level is None}
+    findings = add_callers_cost(join_findings(link_dependencies(findings, unfelt), evidence.incidents, unfelt))
+
+    # What has changed, and whether that has fixed them.
+    state = build_state(findings, cluster, history.memory_peaks)
+    courses = read_courses(findings.all_causes, evidence.loss, evidence.incidents, evidence.period)
+    tests = FixTests(findings, courses, evidence.loss, evidence.incidents, history.measurements)
+    memory = _update_changes(memory, state, history, earlier.until)
+    findings = replace(findings, changes=memory.changes, settings=memory.settings)
+    findings = Prover(tests, memory, partial(known_changes.find_remedy, state), cluster is not None).add_proofs(
+        findings
+    )
+    if options.alerting is None:
+        findings = tests.add_references(findings)
+
+    # Their status.
+    cases = _list_cases(findings, courses, state, history, evidence, memory, options)
+    findings = add_problems(rank_findings(add_status(findings, cases)))
+    if options.baseline:
+        findings = replace(
+            findings, baseline=baseline_check.compare_scans(options.baseline, findings, tests, history)
+        )
+
+    # Who is alerted.
     if cluster:
         read_annotation = partial(_read_accepted, cluster)
-        findings = acceptance.add_acceptances(findings, read_annotation, cluster.state.uid, options.functions)
+        findings = acceptance.add_acceptances(
+            findings, read_annotation, cluster.state.uid, options.functions, earlier
+        )
     elif api_note and options.previous:
         findings = acceptance.keep_acceptances(findings, options.previous)
-
-    # Problems and their alerts.
-    earlier_alerts = options.previous.alerts if options.previous else []
-    shown_ids = {name for alert in earlier_alerts for name in alert.linked}
-    shown_ids.update(finding.id for finding in (baseline.all_causes if baseline else ()))
-    findings = keep_listed(join_findings(findings, evidence.incidents), shown_ids, evidence.loss)
-    loss = select_loss(evidence.loss, evidence.period or _ALL_TIME)
-    if evidence.period:
-        findings = add_impact(add_callers_cost(findings), loss)
-    findings = add_problems(excuse_background(add_problems(findings)))
     if options.alerting:
         own = _list_own_culprits(findings, cluster, options.alerting.own_namespace)
-        alerts = update_alerts(findings, evidence.incidents, loss, earlier_alerts, options.alerting, own)
-        findings = replace(findings, alerts=alerts)
-    options.save_states(findings)
+        alerting = dataclasses.replace(options.alerting, measurements=history.measurements)
+        findings = replace(
+            findings, alerts=update_alerts(findings, evidence.incidents, loss, memory.alerts, alerting, own)
+        )
+    options.save_states(replace(findings, chosen_fixes=memory.chosen_fixes))
 
     # What to do.
-    findings = _plan_services(findings, evidence, history, cluster, options)
+    findings = _plan_services(findings, evidence, history, cluster, memory, options)
     if options.for_webhook:
         findings = replace(findings, term_choice=_choose_terms(findings, evidence, history, cluster, options))
     if excess:
@@ -246,82 +263,73 @@ def _read_cluster(
     return Cluster.load(dataclasses.replace(state, throttling=by_container)), ""
 
 
-def _add_states(
+def _update_changes(memory: Memory, state: PlanState, history: History, last_read: datetime | None) -> Memory:
+    """Add the changes and the settings that the windows and the API show, given when they were `last_read`."""
+    if not len(history.windows):
+        return memory
+    involved = changes.list_involved(state.findings.all_causes)
+    first = history.measurements.clock.start
+    has_gap = last_read is None or last_read <= first + changes.ROLLOUT
+    in_windows, last_values = changes.find_changes(history.measurements, involved, memory.settings if has_gap else {})
+    known = changes.merge_changes(memory.changes, in_windows, first, has_gap=has_gap)
+    settings = {}
+    for workload in sorted(involved):
+        old = memory.settings.get(workload, {})
+        new = last_values.get(workload, {}) | known_changes.read_settings_of(state, workload)
+        known += known_changes.list_edits(state, workload, old, new, last_read)
+        settings[workload] = old | new
+    known = sorted((each for each in known if each.at > history.end - RETENTION), key=lambda each: each.at)
+    return replace(memory, changes=known, settings=settings)
+
+
+def _list_cases(
     findings: Findings,
-    evidence: Evidence,
+    courses: Mapping[str, Course],
+    state: PlanState,
     history: History,
-    cluster: Cluster | None,
-    baseline: Findings | None,
-    previous: Findings | None,
-) -> tuple[Findings, dict[str, Retest]]:
-    """Gather the evidence on each finding for `judge_state`. Also return the retests by the finding's ID."""
-    last_result = baseline or previous or Findings()
-    earlier_by_id = {finding.id: finding for finding in last_result.all_causes}
-    courses = read_courses(findings, evidence, earlier_by_id)
-    state = build_state(findings, cluster, history.memory_peaks)
-    promises = list_promises(last_result)
-    callers = group_callers(link_dependencies(findings))
-
-    def find_change(
-        finding: Finding, course: Course, earlier: Finding | None, scanned: datetime | None
-    ) -> tuple[Finding, KnownChange | None]:
-        finding = retest.add_conditions(finding, course, history, earlier)
-        change = recognise_change(state, finding, retest.find_settings_change(finding, course, history))
-        if cluster is None and previous and earlier and earlier.change and not earlier.change.settings:
-            change = earlier.change  # Only the API shows it, and the API is down.
-        return finding, retest.date_change(change, history, earlier, scanned)
-
-    judged = []
-    retests = {}
-    for finding in findings.all_causes:
-        course = courses[finding.id]
-        earlier = earlier_by_id.get(finding.id)
-        scanned = baseline.until if baseline and earlier else None
-        measured, change = find_change(finding, course, earlier, scanned)
-        if change and not read_proof(earlier) and retest.precedes_harm(change, measured, course, history):
-            course = dataclasses.replace(course, last_clear_harm=course.first_seen)
-            measured, change = find_change(finding, course, earlier, scanned)
-        inputs = retest.RetestInputs(course, history, evidence.incidents, change, earlier, scanned)
-        result = retest.run_retest(measured, inputs, partial(is_kept_apart, state))
-        measured = replace(measured, promises=promises.get(finding.id, []))
-        attempt = find_attempt(measured, change, course, earlier)
-        test = None
-        is_proven = read_proof(earlier) is not None and result is not None and result.verdict is FixVerdict.FIXED
-        if attempt and isinstance(measured, NoisyNeighbour) and not is_proven:
-            test = measure_load_test(measured, callers.get(finding.id, ()), course.occurrences, history, attempt.at)
-        if attempt and test:
-            attempt = add_result(attempt, test)
-            if not course.has_clear_harm_after(attempt.at):
-                course, result = check_proof(test, course, result)
-        if result:
-            retests[finding.id] = result
-        first_seen = earlier.first_seen if earlier else course.first_seen
-        is_finished = is_job_finished(state, finding.subject.aggressor)
-        obstacle = (
-            describe_removal(state, finding)
-            or retest.describe_finished_job(finding, history, first_seen, is_finished=is_finished)
-            or retest.describe_ended_rollout(finding, history)
+    evidence: Evidence,
+    memory: Memory,
+    options: AssessmentOptions,
+) -> list[Case]:
+    """Gather the evidence for each finding's status. Inherited delay has the obstacle of its origin."""
+    causes = [replace(each, has_consent=is_accepted_harm(state, each)) for each in findings.all_causes]
+    period = evidence.period or _ALL_TIME
+    ratings = rate_harm(causes, select_loss(evidence.loss, period))
+    linked = {name for alert in memory.alerts for name in alert.linked}
+    known = linked | {finding.id for finding in (options.baseline or Findings()).all_causes}
+    if evidence.period:
+        unfelt = [each for each in causes if ratings[each.id].level is None]
+        known |= list_felt(unfelt, select_loss(evidence.loss, Period(period.until - _REMEMBERED, period.until)))
+    previous = {finding.id: finding for finding in (options.previous or Findings()).all_causes}
+    earlier = previous or {finding.id: finding for finding in (options.baseline or Findings()).all_causes}
+    reasons = {
+        each.id: _find_obstacle(each, courses[each.id], state, history, earlier.get(each.id)) for each in causes
+    }
+    cases = []
+    for finding in causes:
+        obstacle = reasons[finding.id] or reasons.get(getattr(finding, "linked_id", ""), "")
+        case = Case(
+            finding=finding,
+            course=courses[finding.id],
+            rating=ratings[finding.id],
+            is_known=finding.id in known,
+            obstacle=obstacle,
+            is_unprotected=bool(obstacle and list_unprotected(state, [finding])),
+            was_silent=has_been_silent(previous.get(finding.id), courses[finding.id]),
         )
-        # Without its culprit, a pod above its request would still be the first to die in the next shortage.
-        is_unprotected = bool(obstacle and list_unprotected(state, [measured]))
-        published = earlier if previous else None
-        finding = judge_state(measured, course, change, result, "" if is_unprotected else obstacle, published)
-        finding = replace(finding, obstacle=obstacle, has_consent=False, attempt=attempt)
-        judged.append(apply_consent(finding) if is_accepted_harm(state, finding) else finding)
-    return findings.with_causes(judged), retests
+        cases.append(case)
+    return cases + list_unsupported(options.previous or Findings(), findings, linked, memory.proofs)
 
 
-def _follow_calls(
-    findings: Findings, history: History, earlier: Findings | None, retests: dict[str, Retest]
-) -> tuple[Findings, dict[str, Retest]]:
-    """Link inherited delay to its origin, whose state and retest then apply to it."""
-    earlier_by_id = {finding.id: finding for finding in (earlier or Findings()).all_causes}
-    findings = follow_origins(link_dependencies(findings), history, earlier_by_id)
-    for origin, callers in group_callers(findings).items():
-        if origin in retests:
-            retest_of_origin = Retest(retests[origin].verdict, retests[origin].reason)
-            retests = retests | {caller.id: retest_of_origin for caller in callers}
-    return findings, retests
+def _find_obstacle(
+    finding: Finding, course: Course, state: PlanState, history: History, earlier: Finding | None
+) -> str:
+    is_finished = known_changes.is_job_finished(state, finding.subject.aggressor)
+    return (
+        known_changes.describe_removal(state, finding)
+        or obstacles.describe_finished_job(finding, history, earlier, course.first_seen, is_finished=is_finished)
+        or obstacles.describe_ended_rollout(finding, history)
+    )
 
 
 def _read_load_curves(evidence: Evidence) -> dict[str, LoadCurve]:
@@ -329,11 +337,16 @@ def _read_load_curves(evidence: Evidence) -> dict[str, LoadCurve]:
 
 
 def _plan_services(
-    findings: Findings, evidence: Evidence, history: History, cluster: Cluster | None, options: AssessmentOptions
+    findings: Findings,
+    evidence: Evidence,
+    history: History,
+    cluster: Cluster | None,
+    memory: Memory,
+    options: AssessmentOptions,
 ) -> Findings:
     unreported = None
     if is_reported := options.is_reported:
-        unreported = build_findings(evidence, lambda workload: not is_reported(workload))
+        unreported = judge_evidence(evidence, lambda workload: not is_reported(workload))
     of_services = [finding for finding in findings.supported if not _is_for_webhook(finding, options)]
     load = None
     if evidence.period and any(finding.needs_action for finding in findings.all_causes):
@@ -349,8 +362,7 @@ def _plan_services(
         function_teams=options.function_teams,
         charts=options.charts,
         own_runs=options.own_runs,
-        previous=options.previous,
-        checks_all=options.checks_all,
+        chosen_fixes=memory.chosen_fixes if options.for_teams else (),
     )
     return replace(planned, findings=findings.findings)
 
@@ -359,7 +371,7 @@ def _choose_terms(
     findings: Findings, evidence: Evidence, history: History, cluster: Cluster | None, options: AssessmentOptions
 ) -> TermChoice:
     """Apply `choose_terms`. Between two trainings, the service keeps its choice."""
-    if not options.checks_all and options.previous and options.previous.term_choice is not None:
+    if options.keeps_measurements and options.previous and options.previous.term_choice is not None:
         return options.previous.term_choice
     if evidence.period and (load := read_cluster_load(history.windows, evidence.period, _read_load_curves(evidence))):
         with ErrorBoundary():

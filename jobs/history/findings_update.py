@@ -1,6 +1,6 @@
 """Keep the service's findings current: assess a cluster's stored data, and save the result for the snapshot.
 
-Training does this for each model. A collection does it too if there is a new incident or a fix to wait for.
+A training does this for a week of windows. A collection reads only those that the new minutes are compared with.
 """
 
 import dataclasses
@@ -15,6 +15,7 @@ from urllib.parse import quote
 import pyarrow as pa
 import pyarrow.compute as pc
 import structlog
+from duckdb import DuckDBPyConnection
 from filelock import FileLock
 from msgspec.structs import replace
 
@@ -29,13 +30,22 @@ from featurestore.records.finding_parts import SlowRevision
 from featurestore.records.findings import Findings, NoisyNeighbour, SlowRollout
 from featurestore.records.hourly_loss import DAY, HOUR, RETENTION, SERVICES, floor_hour
 from featurestore.records.incidents import Incident
+from featurestore.records.memory import Memory
 from featurestore.registry import findings_table, models
 from featurestore.registry.snapshot_builder import build_snapshot, publish_snapshot
 from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
-from featurestore.store import collected_windows, incident_queries, loss_queries, queries, window_queries
+from featurestore.store import (
+    collected_windows,
+    incident_queries,
+    loss_queries,
+    memory_tables,
+    queries,
+    window_queries,
+)
 from featurestore.store.action_pods import read_function_index
 from featurestore.store.database import Store
 from featurestore.store.pod_starts import read_pod_starts
+from featurestore.store.workload_peaks import read_memory_peaks
 from featurestore.team_access.namespaces import map_function_teams
 from featurestore.training.model_plots import save_plots
 from jobs.config import KubernetesSettings, PrometheusSettings, Settings, client_factories
@@ -80,8 +90,8 @@ def update_findings(
 ) -> None:
     """Assess the cluster's active model, its incidents and its current objects. Save the findings and the plots.
 
-    If the stored data is known to have changed only `since` a time, the earlier loss is not measured again, and the
-    fixes of unchanged problems are not checked again.
+    If the stored data is known to have changed only `since` a time, the earlier loss and the circumstances of the
+    earlier harm are not measured again.
     The states are saved before the plan is made, so a failure in the planner changes no state and no alert.
 
     The assessment reads every tenant's manifests, and none of them may hold back the findings. A job that runs out of
@@ -98,7 +108,7 @@ def update_findings(
 
     def save(findings: Findings) -> None:
         findings = replace(findings, inventory=inventory)
-        store.write(lambda con: findings_table.replace_findings(con, cluster, findings))
+        store.write(partial(_save_findings, cluster=cluster, findings=findings))
         saved.append(findings)
 
     def save_states(findings: Findings) -> None:
@@ -136,6 +146,12 @@ def update_findings(
         save_plots(store, snapshot, cluster, saved[-1])
 
 
+def _save_findings(con: DuckDBPyConnection, cluster: str, findings: Findings) -> None:
+    """Save the report and the memory in one transaction, so that a kill neither loses nor repeats an alert."""
+    findings_table.replace_findings(con, cluster, findings)
+    memory_tables.replace_memory(con, cluster, Memory.of(findings))
+
+
 def assess_store(
     store: Store,
     snapshot: Snapshot,
@@ -158,25 +174,35 @@ def assess_store(
     """
     evidence = published.read_evidence(snapshot, cluster, length)
     newest, notes = _choose_windows(store, cluster, snapshot.created)
-    windows = window_queries.read_windows(store, cluster, newest) if newest else WINDOWS.empty_table()
     previous = published.read_plan(snapshot, cluster)
-    if period := evidence.period:
+    since = min(since, previous.until) if since and previous and previous.until else None
+    read = newest
+    if newest and since:
+        # A slowdown shows only after an hour, and a revision after it has been compared.
+        since = max(newest.since, since - SlowRevision.COMPARED)
+        read = Period(max(newest.since, floor_hour(since - REACH)), newest.until)
+    windows = window_queries.read_windows(store, cluster, read) if read else WINDOWS.empty_table()
+    if period := _extend_period(evidence.period, newest, length):
         # The snapshot has only the newest incidents, and single hours for only a month. A fix can be older.
         incidents = store.read(lambda con: incident_queries.read_incidents(con, cluster, period.until - RETENTION))
-        if newest:
-            revisions = _find_revisions(store, cluster, newest, windows, incidents, previous or Findings())
+        if newest and read:
+            revisions = _find_revisions(store, cluster, read, windows, incidents, previous or Findings())
             evidence = dataclasses.replace(evidence, revisions=revisions)
-            _update_services(store, cluster, newest, since, windows, evidence)
-        loss = store.read(lambda con: loss_queries.read_loss(con, cluster, period.since))
-        evidence = dataclasses.replace(evidence, incidents=incidents, loss=loss, notes=[*evidence.notes, *notes])
+            _update_services(store, cluster, Period(since or newest.since, newest.until), windows, evidence)
+        loss = store.read(lambda con: loss_queries.read_loss(con, cluster, period.since, period.until - _MIN_PERIOD))
+        notes = [*evidence.notes, *notes]
+        evidence = dataclasses.replace(evidence, period=period, incidents=incidents, loss=loss, notes=notes)
+    peaks = store.read(lambda con: read_memory_peaks(con, cluster, newest)) if newest and read != newest else None
     options = AssessmentOptions(
         read_state=partial(_read_state, api, was_interrupted),
         read_throttling=partial(_read_throttling, prometheus),
         read_held_peak=partial(_read_held_peak, prometheus),
         read_allocatable=partial(_read_allocatable, snapshot, cluster, prometheus),
         previous=previous,
+        memory=store.read(lambda con: memory_tables.read_memory(con, cluster)),
+        memory_peaks=peaks,
         own_runs=store.read(lambda con: queries.read_job_runs(con, cluster, snapshot.created - length)),
-        checks_all=since is None,
+        keeps_measurements=since is not None,
         alerting=alerting,
         functions=published.list_functions(snapshot, cluster),
         mode=_find_function_mode(snapshot, cluster, policy) if policy.is_served else None,
@@ -187,6 +213,14 @@ def assess_store(
         save_states=save,
     )
     return assess(evidence, windows, options)
+
+
+def _extend_period(period: Period | None, windows: Period | None, length: timedelta) -> Period | None:
+    """Move the reported period to the end of the windows, whose newest minutes are about to be measured."""
+    if windows is None or (period and period.until >= windows.until):
+        return period
+    start = min(period.since, windows.since) if period else windows.since
+    return Period(max(start, floor_hour(windows.until - length)), windows.until)
 
 
 def _choose_windows(store: Store, cluster: str, now: datetime) -> tuple[Period | None, list[str]]:
@@ -214,18 +248,14 @@ def _find_revisions(
     return revisions
 
 
-def _update_services(
-    store: Store, cluster: str, period: Period, since: datetime | None, windows: pa.Table, evidence: Evidence
-) -> None:
-    """Store the result of `measure_services` for the windows of a period, from a time on if one is given."""
+def _update_services(store: Store, cluster: str, period: Period, windows: pa.Table, evidence: Evidence) -> None:
+    """Store the result of `measure_services` for a period. The windows may begin earlier."""
     first = period.since
-    if store.read(lambda con: loss_queries.has_loss_before(con, cluster, SERVICES, floor_hour(period.since))):
-        first = floor_hour(period.since) + HOUR  # A part of the first hour must not replace the whole.
-    if since:
-        # A slowdown shows only after an hour, and a revision after it has been compared.
-        first = max(first, since - SlowRevision.COMPARED)
-        windows = windows.filter(pc.field("time") >= floor_hour(first - REACH))
-    loss = store.read(lambda con: loss_queries.read_loss(con, cluster, first - REACH))
+    is_whole_hour = pc.min(windows["time"]).as_py() <= floor_hour(first)
+    has_earlier = store.read(lambda con: loss_queries.has_loss_before(con, cluster, SERVICES, floor_hour(first)))
+    if has_earlier and not is_whole_hour:
+        first = floor_hour(first) + HOUR  # A part of the first hour must not replace the whole.
+    loss = store.read(lambda con: loss_queries.read_loss(con, cluster, first - REACH, first - REACH))
     calls = store.read(lambda con: queries.read_calls(con, cluster, floor_hour(first - REACH), period.until))
     rows = measure_services(windows, loss, first, evidence.revisions, calls)
     store.write(lambda con: loss_queries.replace_loss(con, cluster, SERVICES, Period(first, period.until), rows))

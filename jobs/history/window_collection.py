@@ -12,8 +12,7 @@ import pyarrow as pa
 import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.registry.findings_table import has_open_findings
-from featurestore.registry.snapshot_builder import publish_snapshot
+from featurestore.registry.models import needs_early_fit
 from featurestore.store import collected_windows, gaps, incident_queries, ingest, queries, window_queries
 from featurestore.store.database import Store
 from jobs.config import ClusterSettings, PrometheusSettings, Settings
@@ -288,7 +287,7 @@ class _ScheduledCollector:
             self._store.write(lambda con: incident_queries.write_searched_until(con, cluster, period.since))
 
     def update_incidents(self, clock: _Clock) -> None:
-        """Search the time since the last search. Publish new incidents and fixes without waiting for a fit."""
+        """Search the time since the last search. Publish the new harm and fixes without waiting for a fit."""
         if not self._surveys:
             return
         store = self._store
@@ -309,13 +308,10 @@ class _ScheduledCollector:
             _log.info("limitation of the incidents", cluster=cluster, note=note)
         store.write(lambda con: incident_queries.write_searched_until(con, cluster, until))
         recent = store.read(lambda con: incident_queries.read_incidents(con, cluster, since))
-        has_news = any(incident.is_occurrence or not incident.concerns_one_pod for incident in recent)
-        needs_assessment = has_news or store.read(lambda con: has_open_findings(con, cluster))
-        if needs_assessment:
-            changed = min([since, *(incident.start for incident in recent)])
-            assess_and_publish(self._settings, store, cluster, clock, changed)
-        elif recent:
-            publish_snapshot(store, self._settings.store.snapshot, now)
+        changed = min([since, *(incident.start for incident in recent)])
+        assess_and_publish(self._settings, store, cluster, clock, changed)
+        if store.read(lambda con: needs_early_fit(con, cluster)):
+            self._settings.store.fit_request.touch()
 
     def _find_missing_usage(self, samples: pa.Table, period: Period) -> missing_usage.MissingUsage | None:
         """Compare the CPU samples with the pods that the store knows to have been running."""

@@ -6,7 +6,7 @@ because a cron trigger can skip a day when daylight saving time changes.
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from threading import Lock
@@ -44,7 +44,8 @@ _COLLECTION_IMPORTS = (
 class ScheduledJob:
     """A periodic command. With `after_first`, its first run waits until all other jobs have run once.
 
-    The modules in `imports` are loaded once for all runs, and stay in memory.
+    The modules in `imports` are loaded once for all runs, and stay in memory. Another job can ask for an early run
+    by creating the file `request`.
     """
 
     name: str
@@ -54,6 +55,7 @@ class ScheduledJob:
     timeout: timedelta
     after_first: bool = False
     imports: tuple[str, ...] = ()
+    request: Path | None = None
 
 
 class Scheduler:
@@ -67,6 +69,8 @@ class Scheduler:
         self._after_run = after_run
         self._runner = JobRunner(sorted({module for job in jobs for module in job.imports}))
         self._lock = Lock()
+        self._is_stopping = False
+        self._running: set[str] = set()
         self._first_run_pending = {job.name for job in jobs if not job.after_first}
         self._scheduler = BackgroundScheduler(
             timezone=UTC,
@@ -93,7 +97,7 @@ class Scheduler:
         """Stop scheduling, terminate the running jobs, and wait for them."""
         # APScheduler waits for the jobs while it holds the lock that modify_job needs, so no job may call that now.
         with self._lock:
-            self._first_run_pending.clear()
+            self._is_stopping = True
         if self._scheduler.running:
             self._scheduler.pause()
             self._runner.stop()
@@ -101,7 +105,9 @@ class Scheduler:
 
     def _run(self, job: ScheduledJob) -> None:
         self._status_writer.job_started(job.name)
+        self._running.add(job.name)
         exit_status = self._runner.run(job.module, job.arguments, job.timeout.total_seconds())
+        self._running.discard(job.name)
         if exit_status is None:
             return
         result = job_outcome(exit_status)
@@ -118,14 +124,15 @@ class Scheduler:
         self._release_dependents(job)
 
     def _release_dependents(self, job: ScheduledJob) -> None:
-        """Start the jobs that wait for initial data (`after_first`) once all other jobs have run once."""
+        """Start the jobs that are requested, and those that wait for initial data once all others have run once."""
         with self._lock:
             waited = bool(self._first_run_pending)
             self._first_run_pending.discard(job.name)
-            if not waited or self._first_run_pending:
+            if self._is_stopping or self._first_run_pending:
                 return
             for other in self._jobs.values():
-                if other.after_first:
+                is_requested = other.name not in self._running and other.request and _take_request(other.request)
+                if is_requested or (waited and other.after_first):
                     self._scheduler.modify_job(other.name, next_run_time=datetime.now(UTC))
 
     def _on_missed(self, event: JobExecutionEvent) -> None:
@@ -135,6 +142,15 @@ class Scheduler:
     def _on_overrun(self, event: JobSubmissionEvent) -> None:
         self._status_writer.job_overran(event.job_id)
         _log.warning("job skipped because its previous run is still active", job=event.job_id)
+
+
+def _take_request(path: Path) -> bool:
+    """Delete a request, and return whether there was one."""
+    try:
+        path.unlink()
+    except OSError:
+        return False
+    return True
 
 
 def job_names(jobs: Iterable[ScheduledJob]) -> list[str]:
@@ -173,7 +189,8 @@ def plan_jobs(settings: Settings, config_path: Path | None) -> list[ScheduledJob
     if "nodes" in intervals and settings.streams.namespaces:
         jobs.append(_cli_job("streams", (*config, "streams", "reconcile"), timedelta(minutes=1), schedule.job_limit))
     learn = (*config, "learn", "--time-limit", f"{schedule.job_limit.total_seconds():g}")
-    return [*jobs, _cli_job("learn", learn, schedule.learn, schedule.job_limit, after_first=True)]
+    training = _cli_job("learn", learn, schedule.learn, schedule.job_limit, after_first=True)
+    return [*jobs, replace(training, request=settings.store.fit_request)]
 
 
 def _cli_job(

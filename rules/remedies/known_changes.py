@@ -1,19 +1,18 @@
-"""Recognise the remedies that have been applied to the cluster since a finding did harm.
+"""Read from the cluster's objects what has changed, and whether a remedy for a finding is in place.
 
-This is evidence for `featurestore.proofs.states`, which decides whether the finding still needs an action.
+This is evidence for `featurestore.proofs.selection` and `featurestore.findings.status`.
 """
 
 import hashlib
 import json
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Final
 
 from msgspec.structs import replace
 
-from featurestore.proofs.fixes import ROLE_NAMES
-from featurestore.records.finding_parts import ChangeKind, KnownChange
+from featurestore.proofs import changes
 from featurestore.records.findings import (
     CpuLimit,
     Finding,
@@ -24,7 +23,9 @@ from featurestore.records.findings import (
     SlowNode,
     SlowReplica,
 )
+from featurestore.records.hourly_loss import HOUR
 from featurestore.records.incidents import ResourceKind
+from featurestore.records.proofs import ROLE_NAMES, ChangeKind, KnownChange
 from pipeline.formats import format_cores
 from pipeline.objects.pods import EPOCH
 from pipeline.objects.workloads import is_batch
@@ -35,31 +36,63 @@ from rules.remedies.model.patches import read_mapping
 from rules.remedies.model.pod_cpu import WHOLE_POD, read_settings, read_total
 from rules.remedies.model.reservations import MEMORY, STORAGE, format_quantity, list_overfull_nodes
 from rules.remedies.model.rollout import restart
+from rules.remedies.model.schedules import read_job_spec
 from rules.remedies.options.raise_limit import MIN_RISE, find_throttling_limits, read_throttling
 from rules.remedies.options.raise_memory_limit import has_been_raised, has_room_for_cache
-from rules.remedies.options.restrain import find_lower_limit, find_lower_parallelism
+from rules.remedies.options.restrain import find_lower_limit, find_lower_parallelism, read_thread_variables
 from rules.remedies.state import PlanState
 from rules.remedies.transition import Transition
 
 #: New requests have remedied a finding if they remove this share of its wait.
 _MIN_RELIEF: Final = 0.5
-#: The fields of a pod's spec that can keep it away from another.
-_PLACEMENT_FIELDS: Final = ("affinity", "nodeSelector")
-#: An edit can be this much newer than the data.
-_MAX_DATA_LAG: Final = timedelta(hours=1)
+#: The fields of a manifest that hold each setting that no series shows.
+_FIELDS: Final = {
+    changes.THREADS: ("env",),
+    changes.PARALLELISM: ("parallelism",),
+    changes.PLACEMENT: ("affinity", "nodeSelector", "tolerations", "topologySpreadConstraints"),
+    changes.TEMPLATE: ("template",),
+}
 
 
-def recognise_change(state: PlanState, finding: Finding, measured: KnownChange | None = None) -> KnownChange | None:
-    """Return the remedy that the cluster shows, or else the change of settings that the windows have `measured`."""
+def read_settings_of(state: PlanState, workload: str) -> changes.Settings:
+    """Return the settings of a workload that no series shows, or none if its template is unknown."""
     with ErrorBoundary():
-        return _find_remedy(state, finding, measured) or measured
-    return measured
+        if template := state.cluster.template(workload):
+            threads = read_thread_variables(state, workload)
+            return {
+                changes.THREADS: ", ".join(f"{name}={count}" for name, count in threads.items()),
+                changes.PARALLELISM: str(read_job_spec(state.cluster, workload).get("parallelism") or ""),
+                changes.PLACEMENT: _digest([template["spec"].get(name) for name in _FIELDS[changes.PLACEMENT]]),
+                changes.TEMPLATE: _digest(template),
+            }
+    return {}
 
 
-def is_kept_apart(state: PlanState, victim: str, aggressor: str) -> bool | None:
-    """Return whether a scheduling rule separates two workloads, or None if a manifest is missing or malformed."""
+def list_edits(
+    state: PlanState, workload: str, old: changes.Settings, new: changes.Settings, since: datetime | None
+) -> list[KnownChange]:
+    """Return the differences between two results of `read_settings_of`, the first of which was read `since`."""
+    edited = [name for name in _FIELDS if name in old and name in new and old[name] != new[name]]
+    if len(edited) > 1 or changes.REVISION in new:  # The series, or the other edits, show the new template.
+        edited = [name for name in edited if name != changes.TEMPLATE]
+    edits = []
+    for name in edited:
+        at = max(_date_edit(state, [workload], _FIELDS[name]), since or EPOCH)
+        kind = changes.KINDS.get(name, ChangeKind.SETTINGS)
+        edits.append(KnownChange(kind=kind, target=workload, at=at, values={name: (old[name], new[name])}))
+    return edits
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:16]
+
+
+def find_remedy(
+    state: PlanState, finding: Finding, at_harm: Mapping[str, float], present: Mapping[str, float]
+) -> KnownChange | None:
+    """Return the remedy that is in place, given `changes.read_sizes` at the finding's last harm and at present."""
     with ErrorBoundary():
-        return state.cluster.is_kept_apart(victim, aggressor)
+        return _find_remedy(state, finding, at_harm, present)
     return None
 
 
@@ -87,83 +120,80 @@ def is_job_finished(state: PlanState, workload: str) -> bool | None:
     return any(each.get("type") in ("Complete", "Failed") and each.get("status") == "True" for each in conditions)
 
 
-def _find_remedy(state: PlanState, finding: Finding, measured: KnownChange | None) -> KnownChange | None:
-    def new_settings(description: str, *, keeps_apart: bool = False) -> KnownChange:
-        at = _find_last_edit(state, filter(None, (finding.subject.victim, finding.subject.aggressor)), ["resources"])
-        change = measured or KnownChange(kind=ChangeKind.SETTINGS, at=at, description=description)
-        return replace(change, is_remedy=True, keeps_apart=keeps_apart)
+def _find_remedy(
+    state: PlanState, finding: Finding, at_harm: Mapping[str, float], present: Mapping[str, float]
+) -> KnownChange | None:
+    sides = list(filter(None, (finding.subject.victim, finding.subject.aggressor)))
 
-    def separation(description: str, at: datetime | None) -> KnownChange:
+    def new_settings(description: str, workloads: Sequence[str] = sides, field: str = "resources") -> KnownChange:
+        at = _date_edit(state, workloads, [field])
+        return KnownChange(kind=ChangeKind.SETTINGS, at=at, description=description, is_remedy=True)
+
+    def separation(description: str, at: datetime) -> KnownChange:
         return KnownChange(
             kind=ChangeKind.SEPARATION, at=at, description=description, is_remedy=True, keeps_apart=True
         )
 
+    now = state.findings.until or EPOCH
     if isinstance(finding, SlowNode | SlowReplica) and _has_left_node(state, finding):
-        return separation("The victim has left the node, which takes no new pods.", None)
-    if isinstance(finding, CpuLimit) and _has_higher_limit(state, finding):
+        return separation("The victim has left the node, which takes no new pods.", now)
+    if isinstance(finding, CpuLimit) and _has_higher_limit(state, finding, at_harm.get("victim_limit")):
         return new_settings("The CPU limit has been raised or removed.")
     if isinstance(finding, MemoryLimit) and has_been_raised(state, finding):
         return new_settings("The memory limit has been raised or removed.")
     if isinstance(finding, OvercommittedNode) and (corrected := _list_corrected(state, finding)):
-        at = _find_last_edit(state, corrected, ["resources"])
-        description = "The pods that filled the node now request what they use."
-        return KnownChange(kind=ChangeKind.SETTINGS, at=at, description=description, is_remedy=True)
+        return new_settings("The pods that filled the node now request what they use.", corrected)
     if isinstance(finding, OwnMemory) and (usage := finding.usage):
         request = read_total(state.next_pod(finding.victim)["spec"], MEMORY).request
         if request * usage.pods >= (usage.after or math.inf):
             return new_settings(f"It now requests {format_quantity(request)}.")
     if not isinstance(finding, NoisyNeighbour):
         return None
+    if state.cluster.is_deleted(finding.aggressor):
+        return KnownChange(
+            kind=ChangeKind.REMOVAL, at=now, description="The culprit has been deleted.", is_remedy=True
+        )
     if _is_separated(state, finding):
-        rules = _read_placement_rules(state, finding)
-        at = _find_last_edit(state, rules or (finding.victim, finding.aggressor), _PLACEMENT_FIELDS)
-        revision = hashlib.sha256(json.dumps(rules, sort_keys=True).encode()).hexdigest()[:16]
-        return replace(separation("A scheduling rule keeps the two apart.", at), revision=revision)
-    if _has_better_weights(state, finding):
-        requests = [format_cores(state.request_of(name)) for name in (finding.victim, finding.aggressor)]
+        fields = _FIELDS[changes.PLACEMENT][:2]
+        with_rules = [name for name in sides if any(map(state.next_pod(name)["spec"].get, fields))]
+        return separation("A scheduling rule keeps the two apart.", _date_edit(state, with_rules or sides, fields))
+    if _has_better_weights(state, finding, at_harm):
+        requests = [format_cores(state.request_of(name)) for name in sides]
         return new_settings("The victim now requests {} CPU, and the culprit {}.".format(*requests))
     if finding.worst and has_room_for_cache(state, finding.worst):
         return new_settings("The culprit's memory limit has been raised or removed.")
-    if setting := find_lower_parallelism(state, finding) or find_lower_limit(state, finding):
-        return replace(new_settings(f"The culprit now has {setting}."), is_restraint=True)
-    if measured and state.has_left_culprit(finding):  # Further changes could not be tested either.
-        return new_settings("")
-    settings = measured.settings if measured else {}
-    if reserved := _list_new_reservations(state, finding, settings):
+    parallelism = find_lower_parallelism(state, finding)
+    if setting := parallelism or find_lower_limit(state, finding):
+        field = "resources" if not parallelism else "env" if "=" in parallelism else "parallelism"
+        return replace(new_settings(f"The culprit now has {setting}.", [finding.aggressor], field), is_restraint=True)
+    if at_harm != present and state.has_left_culprit(finding):  # Further changes could not be tested either.
+        return new_settings("The two have new requests or limits, and no longer share a node.")
+    if reserved := _list_new_reservations(state, finding, at_harm, present):
         amounts = {ROLE_NAMES[role]: format_quantity(amount) for role, amount in reserved.items()}
         sentences = [f"The {name} now requests {amount}." for name, amount in amounts.items()]
-        return new_settings(" ".join(sentences), keeps_apart="aggressor" in reserved)
-    if 0 < settings.get("aggressor_memory_limit", 0.0) < (finding.harmful_load or 0.0):
-        return new_settings("")
+        return replace(new_settings(" ".join(sentences)), keeps_apart="aggressor" in reserved)
+    limit = present.get("aggressor_memory_limit", 0.0)
+    if finding.worst and 0 < limit < (finding.worst.culprit.after or 0.0):
+        return new_settings(f"The culprit now has a memory limit of {format_quantity(limit)}.", [finding.aggressor])
     return None
 
 
-def _read_placement_rules(state: PlanState, finding: NoisyNeighbour) -> dict[str, list[object]]:
-    """Return the `_PLACEMENT_FIELDS` of each side that has any."""
-    rules = {}
-    for workload in (finding.victim, finding.aggressor):
-        values = [state.next_pod(workload)["spec"].get(name) for name in _PLACEMENT_FIELDS]
-        if any(values):
-            rules[workload] = values
-    return rules
-
-
-def _find_last_edit(state: PlanState, workloads: Iterable[str], fields: Sequence[str]) -> datetime | None:
-    """Return the latest time at which some fields of the pod templates can have changed, or None if it is unknown.
+def _date_edit(state: PlanState, workloads: Iterable[str], fields: Sequence[str]) -> datetime:
+    """Return the latest time at which some fields of the pod templates can have changed.
 
     The API server dates each manager's last edit. Without that, the oldest pod has to stand for the last rollout.
-    A client with a wrong clock can set that date, so an implausible one does not count.
+    A client with a wrong clock can set that date, so none is later than the data.
     """
-    latest = (state.findings.until or EPOCH) + _MAX_DATA_LAG
+    now = state.findings.until or EPOCH
     times = []
     for workload in workloads:
         entries = read_mapping(state.cluster.controller(workload), "metadata").get("managedFields") or ()
         owners = [entry for entry in entries if any(f"'f:{name}'" in str(entry.get("fieldsV1")) for name in fields)]
         edits = [datetime.fromisoformat(entry["time"]) for entry in owners if entry.get("time")]
-        edits = [at for at in edits if EPOCH < at <= latest]
+        edits = [at for at in edits if EPOCH < at <= now + HOUR]
         created = [pod.record.created for pod in state.cluster.pods_of(workload)]
         times.append(max(edits, default=min(created, default=EPOCH)))
-    return None if EPOCH in times else max(times)
+    return now if EPOCH in times else min(max(times), now)
 
 
 def _list_corrected(state: PlanState, finding: OvercommittedNode) -> list[str]:
@@ -181,7 +211,7 @@ def _list_corrected(state: PlanState, finding: OvercommittedNode) -> list[str]:
 
 
 def _list_new_reservations(
-    state: PlanState, finding: NoisyNeighbour, settings: Mapping[str, float]
+    state: PlanState, finding: NoisyNeighbour, at_harm: Mapping[str, float], present: Mapping[str, float]
 ) -> dict[str, float]:
     """Return the requests, by role, that have been raised to what a pod used when memory or disk space ran out."""
     worst = finding.worst
@@ -200,8 +230,8 @@ def _list_new_reservations(
     covering = {}
     raised = {}
     for role, (workload, usage, reported) in sides.items():
-        earlier = finding.settings.get(f"{role}_memory_request", reported)
-        request = settings.get(f"{role}_memory_request", 0.0)
+        earlier = at_harm.get(f"{role}_memory_request", reported)
+        request = present.get(f"{role}_memory_request", 0.0)
         if state.cluster.has_manifest(workload):
             request = read_total(state.next_pod(workload)["spec"], resource).request
         if request > 0 and request >= usage:
@@ -229,7 +259,7 @@ def _has_left_node(state: PlanState, finding: SlowNode | SlowReplica) -> bool:
     return cluster.is_known and finding.node not in in_use
 
 
-def _has_higher_limit(state: PlanState, finding: CpuLimit) -> bool:
+def _has_higher_limit(state: PlanState, finding: CpuLimit, at_harm: float | None) -> bool:
     """Compare the limits that throttled with their values at that time. Those of other containers do not count."""
     workload = finding.victim
     settings = read_settings(state.next_pod(workload)["spec"])
@@ -237,8 +267,8 @@ def _has_higher_limit(state: PlanState, finding: CpuLimit) -> bool:
     earlier = {name: each.limit_cores for name, each in measured.items() if each.limit_cores}
     if earlier:  # A container without a limit of its own reports that of the pod.
         earlier[WHOLE_POD] = max(earlier.values())
-    if len(settings) == 1 and finding.reference and finding.reference.limit_cores:
-        earlier = dict.fromkeys(settings, finding.reference.limit_cores)
+    if len(settings) == 1 and at_harm:
+        earlier = dict.fromkeys(settings, at_harm)
     limits = find_throttling_limits(state, workload)
     if not limits:
         was_identified = any(each.share for each in measured.values())
@@ -247,9 +277,8 @@ def _has_higher_limit(state: PlanState, finding: CpuLimit) -> bool:
     return all(name in earlier and limit >= MIN_RISE * earlier[name] for name, limit in limits.items())
 
 
-def _has_better_weights(state: PlanState, finding: NoisyNeighbour) -> bool:
+def _has_better_weights(state: PlanState, finding: NoisyNeighbour, settings: Mapping[str, float]) -> bool:
     """Compare the requests with those of the last harm, which an earlier remedy may already have raised."""
-    settings = finding.settings
     if finding.contention and settings.keys() >= {"victim_request", "aggressor_request"}:
         requests = (settings["victim_request"], settings["aggressor_request"])
         finding = replace(finding, contention=replace(finding.contention, requests_cores=requests))

@@ -2,8 +2,7 @@
 
 `rules.remedies.choice` selects the fix. Each action is planned on the cluster that the earlier changes leave. Where
 any load hurts, a forecast first answers all findings that follow the load at once
-(`rules.remedies.options.rebalance`). The service repeats the parts of its last plan that still hold
-(`rules.remedies.kept_fixes`).
+(`rules.remedies.options.rebalance`).
 """
 
 from collections import defaultdict
@@ -18,9 +17,8 @@ from featurestore.findings.dependencies import add_callers_cost
 from featurestore.findings.harm import weigh_harm
 from featurestore.findings.ranking import shorten_names
 from featurestore.records.causes import Cause
-from featurestore.records.finding_parts import Action, ActionKind, Alternative, CpuUsage
+from featurestore.records.finding_parts import Action, ActionKind, Alternative, ChosenFix, CpuUsage
 from featurestore.records.findings import BUSY_CLUSTER, Dependency, Finding, Findings, NoisyNeighbour
-from featurestore.records.kept_plans import KeptAction, PlanEntry
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import Period
 from pipeline.workload_names import WorkloadName
@@ -31,7 +29,6 @@ from rules.remedies.cpu_weights import with_true_requests
 from rules.remedies.delivery.helm_values import ValuesFinder
 from rules.remedies.delivery.managers import find_release
 from rules.remedies.drafts import Option, list_exposed
-from rules.remedies.kept_fixes import holds, identify_group, list_members, record_entry
 from rules.remedies.model.cluster import Cluster, OutOfRollouts, RolloutBudget
 from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.model.pod_cpu import read_total
@@ -63,25 +60,22 @@ def add_plan(
     function_teams: Mapping[str, str] | None = None,
     charts: Mapping[str, ValuesFinder] | None = None,
     own_runs: Mapping[str, Sequence[Period]] | None = None,
-    previous: Findings | None = None,
-    checks_all: bool = True,
+    chosen_fixes: Sequence[ChosenFix] = (),
 ) -> Findings:
     """Add the plan to the findings. Without the `cluster`, nothing can be checked, so the plan has no commands.
 
     The `unreported` findings, which a filter has left out, get no action. Their victims are still protected.
     Neither do the problems of others, if the plan is made only for one victim, `planned_for`.
     See `PlanState` for the mappings and the `load`. With `for_teams`, each harmed namespace gets its own plan.
-    That is the service, whose problems keep their fixes from the `previous` result while these are safe and enough.
-    Unless it `checks_all`, it repeats the fixes of the problems that are unchanged without planning for them.
+    That is the service, whose problems keep their `chosen_fixes` while these are safe and enough.
     """
-    earlier = previous.kept_plans if previous else {}
-    kept_plans = {}
+    fixes: list[ChosenFix] = []
 
     def make_plan(initial: PlanState, rollouts: int) -> list[Action]:
-        entries = earlier.get(initial.team, [])
-        result = _make_plan(_limit_rollouts(initial, rollouts), entries, checks_all=checks_all)
+        kept = [fix for fix in chosen_fixes if fix.team == initial.team]
+        result = _make_plan(replace(_limit_rollouts(initial, rollouts), kept=kept))
         if for_teams:
-            kept_plans[initial.team] = result.entries
+            fixes.extend(result.fixes)
         return result.list_actions()
 
     state = replace(build_state(findings, cluster, memory_peaks), own_runs=own_runs or {})
@@ -111,7 +105,7 @@ def add_plan(
         plan = [_relate_to_teams(state, action, team_plans) for action in plan]
     notes += findings.notes
     return structs.replace(
-        findings, plan=plan, team_plans=team_plans, kept_plans=kept_plans, cpu_usage=usage, notes=notes
+        findings, plan=plan, team_plans=team_plans, chosen_fixes=fixes, cpu_usage=usage, notes=notes
     )
 
 
@@ -220,20 +214,19 @@ def _restrict_to_team(state: PlanState, team: str) -> PlanState:
     return replace(state, unresolved=_sort_by_harm(state, unresolved))
 
 
-def _make_plan(initial: PlanState, earlier: Sequence[PlanEntry], *, checks_all: bool) -> "_Plan":
-    """Give every problem an action, or say which ones are left when the rollouts run out."""
-    plan = _Plan(replace(initial, kept=[action for entry in earlier for action in entry.actions]))
-    holding = [] if checks_all else [entry for entry in earlier if holds(entry, initial)]
-    covered = {finding.id for entry in holding for finding in list_members(entry, initial.unresolved)}
-    has_same_changes = all(entry in holding for entry in earlier if entry.has_changes)
-    if has_same_changes and all(finding.id in covered for finding in initial.unresolved):
-        for entry in holding:
-            plan.repeat(entry)
-        return plan
+def identify_group(finding: Finding) -> str:
+    """Return what the findings have in common that one action can resolve."""
+    # A culprit's own kills have another remedy than those of its neighbours.
+    if finding.cause is Cause.OWN_MEMORY:
+        return finding.id
+    if isinstance(finding, Dependency) and finding.linked_id:  # Only the plan of a team has these.
+        return finding.address
+    return finding.problem_id
 
-    # Changes compete for room and build on each other, so all are checked again if any may be added or removed.
-    advised = [entry for entry in holding if not entry.has_changes]
-    entry_of = {finding.id: entry for entry in advised for finding in list_members(entry, initial.unresolved)}
+
+def _make_plan(initial: PlanState) -> "_Plan":
+    """Give every problem an action, or say which ones are left when the rollouts run out."""
+    plan = _Plan(initial)
     rollouts = initial.cluster.budget.remaining
     needs_forecast = True
     try:
@@ -241,12 +234,8 @@ def _make_plan(initial: PlanState, earlier: Sequence[PlanEntry], *, checks_all: 
             if needs_forecast and rebalance.is_forecast(plan.state, unresolved[0]):
                 needs_forecast = False
                 _resolve_load(plan)
-                plan.end_entry(unresolved)
-            elif unresolved[0].id in entry_of:
-                plan.repeat(entry_of[unresolved[0].id])
             else:
                 _resolve_problem(plan, identify_group(unresolved[0]))
-                plan.end_entry(unresolved)
     except OutOfRollouts:
         if plan.state.unresolved:
             plan.add(Cause.UNKNOWN, advice.describe_remainder(plan.state, rollouts))
@@ -254,14 +243,12 @@ def _make_plan(initial: PlanState, earlier: Sequence[PlanEntry], *, checks_all: 
 
 
 class _Plan:
-    """The actions so far, the `state` that they leave, and the `entries` by which the service remembers them."""
+    """The actions so far, the `state` that they leave, and the `fixes` that the service remembers."""
 
     def __init__(self, initial: PlanState) -> None:
         self.state = initial
-        self.entries: list[PlanEntry] = []
+        self.fixes: list[ChosenFix] = []
         self._initial = initial
-        self._unrecorded: list[KeptAction] = []
-        self._new_ranks: dict[int, int] = {}
         self._actions: list[Action] = []
         self._postponed: dict[Hashable, Action] = {}
         self._steps: list[Step] = []
@@ -286,55 +273,22 @@ class _Plan:
         is_urgent = is_disruptive(state.unresolved[0]) and option.kind is not ActionKind.PLAN_AGAIN
         if action.is_fix or is_urgent:
             action = structs.replace(action, rank=len(self._actions) + 1, requires=required)
-        entry = KeptAction(
-            action=action,
-            remedy=option.remedy,
-            share=self._find_first_share(action) or option.measure_share(findings),
-            stalls=option.draft.has_avoidable_stall,
-            topic=option.topic,
-            room_cores=option.room_cores,
-        )
-        self._append(entry)
-        self._unrecorded.append(entry)
+            self._actions.append(action)
+        else:
+            self._postpone(action, option.topic)
+        if action.is_fix:
+            fix = ChosenFix(
+                team=state.team,
+                action=action,
+                remedy=option.remedy,
+                share=self._find_first_share(action) or option.measure_share(findings),
+                stalls=option.draft.has_avoidable_stall,
+                room_cores=option.room_cores,
+            )
+            self.fixes.append(fix)
         self.state = _advance(self.state, option)
         if self.state.cluster is not state.cluster:
             self._steps.append(Step(option.draft, len(self._actions), required))
-
-    def end_entry(self, before: Sequence[Finding]) -> None:
-        """Remember the actions that were added since some findings were the unresolved ones."""
-        if len(before) > len(self.state.unresolved):
-            self.entries.append(record_entry(self._initial, before, self.state.unresolved, self._unrecorded))
-        self._unrecorded = []
-
-    def repeat(self, entry: PlanEntry) -> None:
-        """Append the actions of an earlier plan. Its changes are not played, so nothing can be planned after them."""
-        pairs = {finding.id: finding.rank for finding in self.state.findings.findings if finding.rank}
-        actions = []
-        for kept in entry.actions:
-            action = kept.action
-            if action.rank:
-                self._new_ranks[action.rank] = len(self._actions) + 1
-            is_taken = action.id in self._list_ids()
-            action = structs.replace(
-                action,
-                id=identify_action(action.kind, action.id, self._list_ids()) if is_taken else action.id,
-                rank=self._new_ranks.get(action.rank, 0),
-                requires=[self._new_ranks[rank] for rank in action.requires],
-                findings=[pairs[name] for name in action.finding_ids if name in pairs],
-            )
-            actions.append(structs.replace(kept, action=action))
-            self._append(actions[-1])
-        self.entries.append(structs.replace(entry, actions=actions))
-        members = {finding.id for finding in list_members(entry, self.state.unresolved)}
-        self.state = replace(
-            self.state, unresolved=[each for each in self.state.unresolved if each.id not in members]
-        )
-
-    def _append(self, kept: KeptAction) -> None:
-        if kept.action.rank:
-            self._actions.append(kept.action)
-        else:
-            self._postpone(kept.action, kept.topic)
 
     def _list_ids(self) -> set[str]:
         return {action.id for action in (*self._actions, *self._postponed.values())}

@@ -9,13 +9,13 @@ from featurestore.findings.dependencies import group_callers
 from featurestore.records.finding_parts import (
     Action,
     Change,
+    ChosenFix,
     ContentionKind,
     CpuUsage,
     Severity,
 )
 from featurestore.records.findings import Dependency, Finding, Findings, NoisyNeighbour, Subject
 from featurestore.records.incidents import ResourceKind
-from featurestore.records.kept_plans import KeptAction
 from pipeline.formats import format_cores
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Period
@@ -64,7 +64,7 @@ class PlanState:
         load: The recorded pods, if any load slows the cluster's services down.
         own_runs: When each scheduled job of the service ran, by the name of its command.
         followed_plan: The actions whose values are repeated if that is safe. A team follows the cluster's plan.
-        kept: The actions that the service has last shown to the same readers.
+        kept: The fixes that the service has last shown to the same readers.
     """
 
     findings: Findings
@@ -80,7 +80,7 @@ class PlanState:
     load: ClusterLoad | None = None
     own_runs: Mapping[str, Sequence[Period]] = field(default_factory=dict)
     followed_plan: Sequence[Action] = ()
-    kept: Sequence[KeptAction] = ()
+    kept: Sequence[ChosenFix] = ()
 
     @property
     def usable_memory(self) -> dict[str, float]:
@@ -177,10 +177,10 @@ class PlanState:
         cores = self.usage[workload].busy_cores
         return self.find_followed_request(workload, "cpu", cores) or round_up(cores)
 
-    def list_kept_fixes(self, findings: Iterable[Finding]) -> list[KeptAction]:
+    def list_kept_fixes(self, findings: Iterable[Finding]) -> list[ChosenFix]:
         """Return the `kept` fixes for some findings, in the order of their plan."""
         ids = {finding.id for finding in findings}
-        return [each for each in self.kept if each.action.is_fix and not ids.isdisjoint(each.action.finding_ids)]
+        return [each for each in self.kept if not ids.isdisjoint(each.action.finding_ids)]
 
     def list_suffered_by(self, victim: str) -> list[NoisyNeighbour]:
         """Return the unresolved noisy neighbours of a victim."""

@@ -3,17 +3,19 @@
 from collections.abc import Sequence
 
 import pyarrow as pa
+from msgspec.structs import replace
 
 from colocation_advisor.scanner.connection import ClusterView
+from featurestore.findings.impact import Rating
 from featurestore.findings.ranking import Evidence, build_findings
-from featurestore.proofs.course import Course
+from featurestore.findings.status import Case, judge
 from featurestore.proofs.measurements import add_measurements, read_history
-from featurestore.proofs.states import judge_state
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.incidents import Incident
+from featurestore.records.proofs import FixVerdict, Proof
 from jobs.history import assessment
 from pipeline.schemas import WINDOWS
-from rules.remedies.known_changes import describe_removal, recognise_change
+from rules.remedies.known_changes import describe_removal, find_remedy
 from rules.remedies.model.cluster import Cluster
 from rules.remedies.plan import add_plan, build_state
 
@@ -39,11 +41,17 @@ def list_incident_findings(incidents: Sequence[Incident]) -> list[NoisyNeighbour
     return measure(findings, NO_WINDOWS).findings
 
 
-def judge_and_plan(findings: Findings, cluster: Cluster | None, **options) -> Findings:
+def judge_and_plan(findings: Findings, cluster: Cluster | None, at_harm=None, **options) -> Findings:
     """Plan for measured findings, after looking for the remedies that the cluster already has."""
     state = build_state(findings, cluster, options.get("memory_peaks"))
-    judged = [
-        judge_state(each, Course(), recognise_change(state, each), obstacle=describe_removal(state, each))
-        for each in findings.all_causes
-    ]
+    judged = []
+    for finding in findings.all_causes:
+        remedy = find_remedy(state, finding, at_harm or {}, at_harm or {})
+        proof = remedy and Proof(change=remedy, verdict=FixVerdict.TOO_EARLY, reason="")
+        rating = Rating(finding.impact, finding.severity)
+        judged.append(
+            judge(
+                Case(finding=replace(finding, proof=proof), rating=rating, obstacle=describe_removal(state, finding))
+            )
+        )
     return add_plan(findings.with_causes(judged), cluster, **options)

@@ -36,7 +36,9 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
         raise Blocked("nothing shows that a victim waits for a CPU")
     models = {}
     for finding in findings:
-        if finding.attempt and state.has_left_culprit(finding):  # The last change has already moved it away.
+        if (
+            finding.proof and finding.proof.change.kind.is_deliberate and state.has_left_culprit(finding)
+        ):  # The last change has already moved it away.
             continue
         model = build_model(state, finding)
         if model and _is_service(state, finding.victim):

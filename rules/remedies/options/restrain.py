@@ -430,7 +430,7 @@ def _reduce_parallelism(state: PlanState, culprit: str, load: _CpuLoad) -> _Redu
     if not 0 < fewer < threads or load.room < load.pods * state.request_of(culprit):
         return None
     task = f"run at most {count_noun(fewer, 'parallel thread')} in each pod"
-    too_high = {name: value for name, value in _read_thread_variables(state, culprit).items() if value > fewer}
+    too_high = {name: value for name, value in read_thread_variables(state, culprit).items() if value > fewer}
     if not too_high:
         return _Reduction(task, fewer * load.pods)
     task += "".join(f" ({name}={fewer})" for name in too_high)
@@ -446,7 +446,7 @@ def _count_rounds(state: PlanState, culprit: str, parallelism: int = 0) -> int:
     return math.ceil(completions / (parallelism or job.get("parallelism") or 1))
 
 
-def _read_thread_variables(state: PlanState, culprit: str) -> dict[str, int]:
+def read_thread_variables(state: PlanState, culprit: str) -> dict[str, int]:
     """Return the numbers of threads that the environment sets for the workload's own largest container."""
     variables = _find_main_container(state, culprit).get("env") or ()
     values = {variable["name"]: variable.get("value") or "" for variable in variables}
@@ -458,7 +458,7 @@ def find_lower_parallelism(state: PlanState, finding: NoisyNeighbour) -> str:
     load = _measure_cpu_load(state, [finding]) if is_cpu_wait(finding) else None
     if load is None or load.cores <= load.room:
         return ""
-    for name, threads in _read_thread_variables(state, finding.aggressor).items():
+    for name, threads in read_thread_variables(state, finding.aggressor).items():
         if threads * load.pods <= load.room:
             return f"{name}={threads}"
     parallelism = read_job_spec(state.cluster, finding.aggressor).get("parallelism")

@@ -6,13 +6,13 @@ from datetime import timedelta
 import numpy as np
 import pyarrow as pa
 import pytest
+from featurestore.proofs.retest import describe_finished_job
 from msgspec.structs import replace
 
 from featurestore.incidents.history.claims import list_claims, mark_windows
 from featurestore.incidents.history.loss import tabulate_loss
 from featurestore.incidents.history.occurrences import select_period, update_occurrences
 from featurestore.proofs.measurements import History
-from featurestore.proofs.retest import describe_finished_job
 from featurestore.records.causes import IncidentCause
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import HOUR, Claim, floor_hour

@@ -3,6 +3,7 @@
 from datetime import date, datetime, timedelta
 
 import pytest
+from featurestore.proofs.states import keep_unsupported
 from msgspec.structs import replace
 
 from featurestore.findings.loss_rows import cut_loss
@@ -10,7 +11,6 @@ from featurestore.findings.ranking import Evidence, build_findings
 from featurestore.problems.alerts import AlertOptions, update_alerts
 from featurestore.problems.grouping import add_problems
 from featurestore.problems.published import encode_plan
-from featurestore.proofs.states import keep_unsupported
 from featurestore.records.causes import IncidentCause
 from featurestore.records.finding_parts import Acceptance, FindingState, Severity
 from featurestore.records.findings import Findings, NoisyNeighbour

@@ -6,11 +6,11 @@ from unittest.mock import patch
 import pandas as pd
 import pyarrow as pa
 import pytest
+from featurestore.proofs.course import Course
+from featurestore.proofs.retest import find_settings_change
 from msgspec.structs import replace
 
-from featurestore.proofs.course import Course
 from featurestore.proofs.measurements import History
-from featurestore.proofs.retest import find_settings_change
 from featurestore.records.causes import IncidentCause
 from featurestore.records.finding_parts import FindingOutcome
 from featurestore.records.findings import (

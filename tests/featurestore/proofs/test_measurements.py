@@ -7,10 +7,10 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pytest
+from featurestore.proofs.fixes import MeasuredValue, compare_slowdowns
 from msgspec.structs import asdict, replace
 
 from featurestore.findings.ranking import Evidence
-from featurestore.proofs.fixes import MeasuredValue, compare_slowdowns
 from featurestore.proofs.measurements import estimate_mean
 from featurestore.records.finding_parts import BaselineCheck
 from featurestore.records.findings import CpuLimit, Findings, MemoryLimit, NoisyNeighbour, OvercommittedNode, SlowNode

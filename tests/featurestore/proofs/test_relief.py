@@ -6,13 +6,13 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pytest
+from featurestore.proofs.relief import measure_load_test
 from msgspec.structs import replace
 
 from colocation_advisor.report.problems import outline_problems
 from featurestore.findings.ranking import Evidence, shorten_names
 from featurestore.problems.grouping import add_problems, list_problems
 from featurestore.proofs.measurements import History
-from featurestore.proofs.relief import measure_load_test
 from featurestore.records.finding_parts import Action, ActionKind, FindingState, Harm, Severity
 from featurestore.records.findings import Dependency, Findings
 from featurestore.records.incidents import HarmKind, Incident, IncidentConsumer, IncidentVictim, SharedResource

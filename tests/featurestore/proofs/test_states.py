@@ -3,13 +3,13 @@
 from unittest.mock import Mock
 
 import pytest
-
-from featurestore.findings.ranking import Evidence
 from featurestore.proofs.course import read_courses
 from featurestore.proofs.fixes import write_receipt
-from featurestore.proofs.measurements import History
 from featurestore.proofs.retest import RetestInputs, run_retest
 from featurestore.proofs.states import judge_state
+
+from featurestore.findings.ranking import Evidence
+from featurestore.proofs.measurements import History
 from featurestore.records.finding_parts import Circumstances
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, SlowNode
 from featurestore.records.hourly_loss import HOUR, SUBJECT

@@ -2,10 +2,10 @@
 
 import msgspec
 import pytest
+from featurestore.proofs.fixes import write_receipt
 
 from featurestore.findings.pair_plots import PairPlot, Series
 from featurestore.problems.published import encode_plan, read_incidents, read_plan
-from featurestore.proofs.fixes import write_receipt
 from featurestore.records.finding_parts import (
     Action,
     ActionKind,

@@ -1,11 +1,11 @@
 """The plan picks the remedy that fits the cause and that the cluster allows, or says why there is none."""
 
 import pytest
-from msgspec.structs import replace
-
 from featurestore.proofs.course import Course
 from featurestore.proofs.fixes import Retest
 from featurestore.proofs.states import judge_state
+from msgspec.structs import replace
+
 from featurestore.records.finding_parts import (
     Action,
     ChangeKind,
