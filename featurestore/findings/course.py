@@ -138,8 +138,8 @@ def _read_course(
         calm = hours.count_measured(last_seen) * HOUR
         last_day = floor_hour(period.until - DAY)
         is_running |= hours.start_s.max() >= last_day.timestamp()
-        is_calm = calm >= DAY and not is_recent if last_seen else bool(calm)
-        is_known = is_recent or (is_calm and hours.count_measured(last_day) > 0)
+        is_calm = min(calm, period.until - last_seen) >= DAY if last_seen else bool(calm)
+        is_known = hours.count_measured(last_day) > 0 if is_calm else is_recent
         since = since or datetime.fromtimestamp(hours.start_s.min(), UTC)
         if is_calm:
             known_until = datetime.fromtimestamp(hours.start_s[hours.is_measured > 0].max(), UTC) + HOUR

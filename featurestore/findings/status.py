@@ -79,7 +79,7 @@ class Case:
     @property
     def is_deliberate(self) -> bool:
         """Whether somebody has probably tried to fix it."""
-        return bool(self.finding.proof and self.finding.proof.change.kind.is_deliberate)
+        return bool(self.finding.proof and self.finding.proof.change.is_deliberate)
 
     @property
     def is_untested(self) -> bool:
@@ -128,9 +128,9 @@ RULES: Final = (
     Rule(lambda c: c.finding.has_consent, needs_action=False, may_alert=False, obstacle=_CONSENT),
     Rule(lambda c: c.obstacle and c.is_unprotected and not c.course.is_forgotten, needs_action=True),
     Rule(lambda c: c.obstacle, needs_action=False),
-    Rule(lambda c: c.obstacle and not c.course.occurrences, may_alert=False),  # An incident is news even then.
+    Rule(lambda c: c.obstacle and not c.finding.incidents, may_alert=False),  # An incident is news even then.
     Rule(lambda c: not (c.has_listed_problem or c.is_fixed or c.obstacle), needs_action=False, obstacle=_TOO_SMALL),
-    Rule(lambda c: c.course.is_forgotten or c.is_remedied, needs_action=False, may_alert=False),
+    Rule(lambda c: c.course.is_forgotten or (c.is_remedied and not c.obstacle), needs_action=False, may_alert=False),
     Rule(lambda c: c.course.is_calm or not c.course.is_running or c.was_silent, may_alert=False),
     # Its state. The next rollout can undo a move, so that needs an action although it has ended the harm.
     Rule(lambda c: c.is_apart and not c.is_deliberate, FindingState.APART, needs_action=True, may_alert=False),

@@ -21,6 +21,7 @@ from featurestore.array_types import Floats, Ints, Mask
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros
 from featurestore.findings.course import Course, Span
 from featurestore.loss.traffic import Measurements, Traffic, share_of, sum_runs
+from featurestore.microseconds import from_micros
 from featurestore.microseconds import to_micros as time_to_micros
 from featurestore.numeric.minutes import MinuteIndex
 from featurestore.proofs.changes import ROLLOUT, list_roles
@@ -83,6 +84,12 @@ class FixTest:
     cluster: Measurements
     incidents: Sequence[Incident]
 
+    def find_end_of_culprit(self) -> datetime | None:
+        """Return the start of the culprit's last window, or None if it has none."""
+        if self._culprit not in self.cluster.workloads:
+            return None
+        return from_micros(int(self._places.time.max()))
+
     def measure_before(self, since: datetime | None, until: datetime | None) -> Reference | None:
         """Describe the last day of harm between two times. Return None if the windows have none of it."""
         if self.finding.victim not in self.cluster.workloads:
@@ -121,7 +128,7 @@ class FixTest:
             nodes=sorted(
                 filter(None, self._victim.windows["node"].filter(pa.array(is_exposed)).unique().to_pylist())
             ),
-            request_rate=float(np.median(self._request_rate[tested])),
+            request_rate=float(self._request_rate[tested].mean()),
             needed_s=float(needed_s),
             has_ended=bool(pauses_s[-1] > max(_TEST.seconds, 2 * longest_s)),
             levels=[level for level in levels if level],
@@ -147,8 +154,9 @@ class FixTest:
         since = max([change.at, *(each.last_seen for each in doubts)])
         waiting = "The culprit has not been at work" if self._culprit else "The earlier load has not returned"
         untested = earlier or replace(proof, reason=f"{waiting} for long enough since the change.")
-        if change.kind is ChangeKind.REMOVAL and not (before and before.levels):
-            return replace(proof, verdict=FixVerdict.FIXED, reason="It has done no harm since.")
+        if change.kind is ChangeKind.REMOVAL:
+            untested = earlier or replace(proof, reason="The victim has not yet run without it for long enough.")
+            before = before if before and before.levels else Reference(needed_s=_TEST.seconds)
         if before is None or self.finding.victim not in self.cluster.workloads:
             return untested
         is_after = self._select_steps(since, None)
@@ -158,7 +166,7 @@ class FixTest:
         reason = "The culprit was at work again." if self._culprit else "The earlier load has returned."
         if change.kind is ChangeKind.REMOVAL:
             reason = "The victim has run without it since."
-        elif is_apart:
+        elif is_apart and self._culprit:
             reason = "The culprit was at work again, on another node."
         proof = replace(proof, is_apart=is_apart and change.kind is not ChangeKind.REMOVAL)
         is_long_enough = trial.tested.any() and self._seconds[trial.tested].sum() >= before.needed_s
@@ -176,6 +184,9 @@ class FixTest:
         if relapse and _is_above(relapse[0], _RELAPSE) and not _is_above(reliefs[0], _RELAPSE):
             reliefs = relapse if reliefs[0].remaining <= _FIXED or was_fixed else reliefs
         verdict = _judge(reliefs[0], was_fixed=was_fixed)
+        is_less_busy = self._request_rate[trial.tested].mean() < AT_WORK * (before.request_rate or 0.0)
+        if is_less_busy and verdict is not FixVerdict.NOT_FIXED and not _is_above(reliefs[0], _RELAPSE):
+            return earlier or replace(proof, reason="The victim's load has been too low for a comparison.")
         if verdict is FixVerdict.TOO_EARLY:
             reason = "The measurements since the change are too few or too noisy to decide."
         return replace(proof, verdict=verdict, reason=reason, reliefs=reliefs)
@@ -326,8 +337,6 @@ class FixTest:
         if may_be_apart:
             at_work = self._flag_at_work(before.load, is_after, is_restrained=change.is_restraint)
             tested = tested | (is_after & np.isin(self._times, self._places.time[at_work]) & ~trial.tested)
-        if self._culprit and before.levels:
-            tested = tested & (self._request_rate >= AT_WORK * (before.request_rate or 0.0))
         if not before.levels:
             tested = tested & self._flag_complete(is_after)
         # An incident shows that the trigger was present, even with a lower load.
@@ -339,6 +348,8 @@ class FixTest:
         if tested.any():
             tested &= self._times > self._times[tested].max() - DAY // timedelta(microseconds=1)
         is_apart = may_be_apart and not (trial.is_exposed & tested[self._step]).any()
+        if change.kind is ChangeKind.MOVE and self.finding.subject.node and not change.is_remedy:
+            is_apart = True  # The next pod can return to that node.
         return trial._replace(tested=tested), is_apart
 
     def _is_limited(self, before: Reference) -> bool:

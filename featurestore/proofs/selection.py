@@ -122,7 +122,7 @@ class Prover:
                 return proof
             if proof:
                 attempts.append(proof)
-        return max(attempts, key=lambda proof: (proof.change.kind.is_deliberate, proof.change.at), default=None)
+        return max(attempts, key=lambda proof: (proof.change.is_deliberate, proof.change.at), default=None)
 
     def _list_candidates(
         self, test: FixTest, known: Sequence[KnownChange], earlier: Proof | None
@@ -132,10 +132,12 @@ class Prover:
         since_harm = [each for each in self.memory.changes if last_harm is None or each.at > last_harm]
         settings = self.memory.settings
         remedy = self.find_remedy(finding, read_sizes(finding, settings, since_harm), read_sizes(finding, settings))
-        deliberate = [each for each in known if each.kind.is_deliberate][-_MAX_ATTEMPTS:]
+        if remedy and remedy.kind is ChangeKind.REMOVAL:  # The API does not say when an object was deleted.
+            remedy = replace(remedy, at=test.find_end_of_culprit() or test.course.last_seen or remedy.at)
         if remedy:
-            deliberate = _add_remedy(deliberate, remedy, last_harm, earlier)
-        others = [each for each in known if not each.kind.is_deliberate]
+            known = _add_remedy(known, remedy, last_harm, earlier)
+        deliberate = [each for each in known if each.is_deliberate][-_MAX_ATTEMPTS:]
+        others = [each for each in known if not each.is_deliberate]
         if last_harm:
             others = sorted(others, key=lambda each: abs(each.at - last_harm))[:_MAX_ATTEMPTS]
         candidates = deliberate + sorted(others, key=lambda each: each.at)
@@ -167,7 +169,7 @@ class Prover:
         before = same.before if same else None
         if before is None:
             # The harm is that under the last settings that had any.
-            starts = [each.at for each in reversed(known) if each.kind.is_deliberate and each.at < change.at]
+            starts = [each.at for each in reversed(known) if each.is_deliberate and each.at < change.at]
             references = (test.measure_before(since, change.at) for since in (*starts[:_MAX_ATTEMPTS], None))
             before = next(filter(None, references), None)
         if before is None and not same and course.first_seen and course.first_seen > change.at + ROLLOUT:
@@ -177,7 +179,7 @@ class Prover:
         proof = test.run(change, before, has_moved=has_moved, earlier=same)
         awaited = earlier if earlier and (same or earlier.verdict is FixVerdict.TOO_EARLY) else None
         promise = (awaited.promise if awaited else None) or self._find_promise(finding, change, is_new=not same)
-        is_attempt = change.kind.is_deliberate or promise is not None
+        is_attempt = change.is_deliberate or promise is not None
         # Without a culprit, the load can be present for days without harm, so a calm says little.
         may_be_luck = not (change.is_remedy or (is_attempt and finding.subject.aggressor))
         if may_be_luck and (before is None or before.has_ended) and not same:
@@ -210,7 +212,8 @@ def _add_remedy(
     if recent:
         flags = {"is_restraint": remedy.is_restraint or recent[-1].is_restraint, "keeps_apart": remedy.keeps_apart}
         return [replace(each, is_remedy=True, **flags) if each in recent else each for each in changes]
-    if earlier and earlier.change.description == remedy.description:  # Each later rollout would date it again.
+    # Each later rollout would date it again.
+    if earlier and earlier.change.description == remedy.description and remedy.kind is not ChangeKind.REMOVAL:
         remedy = earlier.change
     return sorted([*changes, remedy], key=lambda each: each.at)
 

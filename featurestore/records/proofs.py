@@ -34,11 +34,6 @@ class ChangeKind(StrEnum):
     #: A new pod template, or a setting that cannot protect the victim.
     REVISION = auto()
 
-    @property
-    def is_deliberate(self) -> bool:
-        """Whether somebody probably meant it as a fix. Autoscalers and releases make the other kinds all the time."""
-        return self in (ChangeKind.SETTINGS, ChangeKind.SEPARATION, ChangeKind.REMOVAL)
-
 
 class KnownChange(msgspec.Struct, frozen=True, kw_only=True):
     """A change to a workload, or an added node.
@@ -62,6 +57,11 @@ class KnownChange(msgspec.Struct, frozen=True, kw_only=True):
     is_remedy: bool = False
     is_restraint: bool = False
     keeps_apart: bool = False
+
+    @property
+    def is_deliberate(self) -> bool:
+        """Whether somebody probably meant it as a fix. Autoscalers and releases make the other kinds all the time."""
+        return self.is_remedy or self.kind in (ChangeKind.SETTINGS, ChangeKind.SEPARATION, ChangeKind.REMOVAL)
 
 
 class FixVerdict(StrEnum):
@@ -117,7 +117,7 @@ class Reference(msgspec.Struct, frozen=True, kw_only=True):
         load: The culprit's usage on a shared node or, without a culprit, the load of the harm.
         node_load: The usage of all pods on that node.
         nodes: The nodes on which the two met.
-        request_rate: The victim's requests per second.
+        request_rate: The victim's mean requests per second.
         needed_s: For how long the trigger must return.
         has_ended: Whether the trigger had already stopped doing harm.
         levels: The harm of the victim and of its callers, as far as the windows show any.

@@ -271,6 +271,7 @@ def _update_changes(memory: Memory, state: PlanState, history: History, last_rea
     first = history.measurements.clock.start
     has_gap = last_read is None or last_read <= first + changes.ROLLOUT
     in_windows, last_values = changes.find_changes(history.measurements, involved, memory.settings if has_gap else {})
+    in_windows = [change for change in in_windows if not known_changes.contradicts(state, change)]
     known = changes.merge_changes(memory.changes, in_windows, first, has_gap=has_gap)
     settings = {}
     for workload in sorted(involved):

@@ -107,6 +107,12 @@ def describe_removal(state: PlanState, finding: Finding) -> str:
     return ""
 
 
+def contradicts(state: PlanState, change: KnownChange) -> bool:
+    """Return whether the series show a removal of a workload that the API says should have pods."""
+    controller = state.cluster.controller(change.target) if change.kind is ChangeKind.REMOVAL else {}
+    return bool(controller) and read_mapping(controller, "spec").get("replicas") != 0
+
+
 def is_job_finished(state: PlanState, workload: str) -> bool | None:
     """Return whether the API shows that a Job has finished or been deleted, or None if it cannot tell."""
     cluster = state.cluster
@@ -125,18 +131,14 @@ def _find_remedy(
 ) -> KnownChange | None:
     sides = list(filter(None, (finding.subject.victim, finding.subject.aggressor)))
 
-    def new_settings(description: str, workloads: Sequence[str] = sides, field: str = "resources") -> KnownChange:
-        at = _date_edit(state, workloads, [field])
+    def new_settings(description: str, workloads: Sequence[str] = sides, *fields: str) -> KnownChange:
+        at = _date_edit(state, workloads, fields or ["resources"])
         return KnownChange(kind=ChangeKind.SETTINGS, at=at, description=description, is_remedy=True)
-
-    def separation(description: str, at: datetime) -> KnownChange:
-        return KnownChange(
-            kind=ChangeKind.SEPARATION, at=at, description=description, is_remedy=True, keeps_apart=True
-        )
 
     now = state.findings.until or EPOCH
     if isinstance(finding, SlowNode | SlowReplica) and _has_left_node(state, finding):
-        return separation("The victim has left the node, which takes no new pods.", now)
+        description = "The victim has left the node, which takes no new pods."
+        return KnownChange(kind=ChangeKind.MOVE, at=now, description=description, is_remedy=True)
     if isinstance(finding, CpuLimit) and _has_higher_limit(state, finding, at_harm.get("victim_limit")):
         return new_settings("The CPU limit has been raised or removed.")
     if isinstance(finding, MemoryLimit) and has_been_raised(state, finding):
@@ -156,7 +158,8 @@ def _find_remedy(
     if _is_separated(state, finding):
         fields = _FIELDS[changes.PLACEMENT][:2]
         with_rules = [name for name in sides if any(map(state.next_pod(name)["spec"].get, fields))]
-        return separation("A scheduling rule keeps the two apart.", _date_edit(state, with_rules or sides, fields))
+        change = new_settings("A scheduling rule keeps the two apart.", with_rules or sides, *fields)
+        return replace(change, kind=ChangeKind.SEPARATION, keeps_apart=True)
     if _has_better_weights(state, finding, at_harm):
         requests = [format_cores(state.request_of(name)) for name in sides]
         return new_settings("The victim now requests {} CPU, and the culprit {}.".format(*requests))

@@ -32,8 +32,8 @@ def hour_row(victim: str, aggressor: str, hours_ago: int = 1, **more: Any) -> di
     return {
         "cluster": "c1", "source": "windows", "cause": "neighbour", "victim": victim, "aggressor": aggressor,
         "node": "", "resource": "cpu", "hour": UNTIL - timedelta(hours=hours_ago),
-        "last_seen": UNTIL - timedelta(hours=hours_ago - 1), "is_measured": True, "is_together": True,
-        "is_busy": True, "slowdown_error": 0.01, **more,
+        "last_seen": UNTIL - timedelta(hours=hours_ago - 1), "is_measured": True,
+        "slowdown_error": 0.01, **more,
     }  # fmt: skip
 
 

@@ -37,7 +37,7 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
     models = {}
     for finding in findings:
         if (
-            finding.proof and finding.proof.change.kind.is_deliberate and state.has_left_culprit(finding)
+            finding.proof and finding.proof.change.is_deliberate and state.has_left_culprit(finding)
         ):  # The last change has already moved it away.
             continue
         model = build_model(state, finding)

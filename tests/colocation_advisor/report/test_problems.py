@@ -25,14 +25,12 @@ from featurestore.records.finding_parts import (
     Action,
     ActionKind,
     Change,
-    Circumstances,
     ComparedOption,
     Contention,
     ContentionKind,
     Edit,
     FindingState,
     Harm,
-    Receipt,
     Severity,
 )
 from featurestore.records.findings import (
@@ -44,6 +42,8 @@ from featurestore.records.findings import (
     WorkOutsidePods,
 )
 from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentVictim, SharedResource
+from featurestore.records.proofs import ChangeKind, FixVerdict, KnownChange, Level, Proof, Receipt, Relief
+from featurestore.records.verdicts import Signal
 from featurestore.schemas import NODE_CAUSES
 from pipeline.records import Period
 from pipeline.times import format_time
@@ -84,7 +84,7 @@ def report(**fields) -> Findings:
     ],
 )
 def test_problems_are_sorted_by_severity_and_solved_ones_come_last(render: Callable[[Findings], str]) -> None:
-    receipt = Receipt(UNTIL, Circumstances(), Circumstances(), "It held.")
+    receipt = Receipt(UNTIL, "It held.")
     solved = replace(KILL, aggressor="old", state=FindingState.FIXED, needs_action=False, receipt=receipt)
     pairs = [solved, SLOW, replace(SLOW, aggressor="leak", resource="memory"), KILL]
     text = render(report(findings=pairs, other_causes=[CpuLimit(victim="api", slowdown=0.1)], plan=[FIX]))
@@ -169,9 +169,14 @@ def test_an_action_begins_with_its_change_and_risk_and_folds_the_rest() -> None:
 
 
 def test_a_solved_slowdown_shows_only_the_latencies_of_its_receipt() -> None:
-    receipt = Receipt(UNTIL, Circumstances(latency_s=0.027), Circumstances(latency_s=0.012), "Latency: 27 → 12 ms.")
+    receipt = Receipt(UNTIL, "The victim took 27 → 12 ms.")
+    levels = [Level(workload=SLOW.victim, signal=Signal.LATENCY, value=each, usual=0.01) for each in (0.027, 0.012)]
+    change = KnownChange(kind=ChangeKind.SETTINGS, at=UNTIL)
+    proof = Proof(change=change, verdict=FixVerdict.FIXED, reason="", reliefs=[Relief(*levels)])
     harm = Harm(request_s=9, usual_latency_s=0.010, latency_s=0.021)
-    solved = replace(SLOW, harm=harm, slowdown=1.0, state=FindingState.FIXED, needs_action=False, receipt=receipt)
+    solved = replace(
+        SLOW, harm=harm, slowdown=1.0, state=FindingState.FIXED, needs_action=False, receipt=receipt, proof=proof
+    )
     page = render_report(report(findings=[solved]), {}, "")
     assert "27 ms of latency before the fix" in page
     assert "21 ms" not in page

@@ -6,13 +6,13 @@ from datetime import timedelta
 import numpy as np
 import pyarrow as pa
 import pytest
-from featurestore.proofs.retest import describe_finished_job
 from msgspec.structs import replace
 
 from featurestore.incidents.history.claims import list_claims, mark_windows
 from featurestore.incidents.history.loss import tabulate_loss
 from featurestore.incidents.history.occurrences import select_period, update_occurrences
 from featurestore.proofs.measurements import History
+from featurestore.proofs.obstacles import describe_finished_job
 from featurestore.records.causes import IncidentCause
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import HOUR, Claim, floor_hour
@@ -123,8 +123,10 @@ def test_only_a_single_run_that_has_ended_is_finished(name: str, runs: str, is_f
     ]
     history = History(pa.Table.from_pylist([row | {"node": "n1"} for row in rows]), [name])
     finding = NoisyNeighbour(victim=WEB, aggressor=name)
-    assert bool(describe_finished_job(finding, history, is_finished=True)) == is_finished
-    assert bool(describe_finished_job(finding, history)) == (is_finished and "/pod/" in name)
+    assert bool(describe_finished_job(finding, history, None, None, is_finished=True)) == is_finished
+    assert bool(describe_finished_job(finding, history, None, None, is_finished=None)) == (
+        is_finished and "/pod/" in name
+    )
 
 
 def test_a_member_of_a_crowd_is_no_equal_of_one_that_uses_far_more() -> None:
@@ -153,4 +155,6 @@ def test_only_the_api_ends_a_job_that_outlasts_the_data(
     row = {"workload": name, "pod": f"a/{pod}", "time": UNTIL, "seconds": 60.0, "node": "n1"}
     history = History(pa.Table.from_pylist([row]), [name])
     finding = NoisyNeighbour(victim=WEB, aggressor=name)
-    assert bool(describe_finished_job(finding, history, is_finished=is_job_finished(state, name))) == is_over
+    assert (
+        bool(describe_finished_job(finding, history, None, None, is_finished=is_job_finished(state, name))) == is_over
+    )

@@ -1,14 +1,13 @@
 """The measurements and the check of a fix, on an hour without noise whose values can be calculated by hand."""
 
 import math
-from datetime import datetime, timedelta
+from datetime import timedelta
 
 import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pytest
-from featurestore.proofs.fixes import MeasuredValue, compare_slowdowns
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from featurestore.findings.ranking import Evidence
 from featurestore.proofs.measurements import estimate_mean
@@ -29,8 +28,11 @@ END = BEGIN + timedelta(hours=1)
 MINUTES = np.arange(60)
 #: Five bursts of four minutes.
 BUSY = MINUTES % 12 // 4 == 1
-NEIGHBOUR = Findings(findings=[NoisyNeighbour(rank=1, victim=WEB, aggressor=HOG, slowdown=1.0)], until=END)
-LIMIT = Findings(other_causes=[CpuLimit(victim=WEB, slowdown=1.0)], until=END)
+BURSTS = [(BEGIN + timedelta(minutes=first), BEGIN + timedelta(minutes=first + 4)) for first in range(4, 60, 12)]
+NEIGHBOUR = Findings(
+    findings=[NoisyNeighbour(rank=1, victim=WEB, aggressor=HOG, slowdown=1.0, last_met=END)], until=END
+)
+LIMIT = Findings(other_causes=[CpuLimit(victim=WEB, slowdown=1.0, periods=BURSTS)], until=END)
 
 
 def pod(workload: str, **columns: object) -> pd.DataFrame:
@@ -55,12 +57,17 @@ def table(*pods: pd.DataFrame, start=BEGIN, node_cores: float = 16.0) -> pa.Tabl
     return pa.Table.from_pandas(rows, preserve_index=False)
 
 
-BEFORE = assessments.measure(NEIGHBOUR, table(web(), hog()))
+def scan(findings: Findings, *pods: pd.DataFrame) -> Findings:
+    return assessments.complete_findings(findings, table(*pods), evidence=Evidence(period=Period(BEGIN, END)))
+
+
+BEFORE = scan(NEIGHBOUR, web(), hog())
+RAISED = {"cpu_request_cores": 2.0}
 
 
 def compare(*pods: pd.DataFrame, before: Findings = BEFORE) -> BaselineCheck:
     options = AssessmentOptions(read_state=assessments.NO_API, baseline=before)
-    return assess(Evidence(), table(*pods, start=END), options).baseline
+    return assess(Evidence(period=Period(END, END + HOUR)), table(*pods, start=END), options).baseline
 
 
 def test_the_share_of_slow_requests_is_measured_only_if_they_are_counted() -> None:
@@ -96,8 +103,9 @@ def test_usage_and_reference() -> None:
     assert victim.unrequested_cores == 16 - 2 - 0.5
     assert (victim.run_s, victim.limit_cores, victim.other_cores) == (None, None, {})
     [finding] = BEFORE.findings
-    expected = {"latency_s": 0.02, "request_rate": 10, "load_slope": 1, "busy_level": 14, "exposed_share": 1}
-    assert {name: asdict(finding.reference)[name] for name in expected} == pytest.approx(expected)
+    [level] = finding.before.levels
+    # The mean of 5 requests of 5 ms and 20 of 20 ms is 17 ms.
+    assert (finding.before.load, level.value, level.usual) == pytest.approx((14, 0.034, 0.017))
     assert finding.contention.requests_cores == (0.5, 2)
     assert "94 % busy" in finding.contention.evidence
 
@@ -108,9 +116,9 @@ def test_bursts_that_the_period_cuts_off_have_no_run_time() -> None:
 
 
 def test_interval_of_a_mean_is_that_of_student() -> None:
-    rows = pd.DataFrame({"time": range(4), "value": [1.0, 2, 3, 4]})
-    assert estimate_mean(rows, "value") == pytest.approx((2.5, 2.353 * math.sqrt(5 / 12)), rel=1e-3)
-    assert estimate_mean(rows[:3], "value") is None
+    times, values, weights = np.arange(4), np.array([1.0, 2, 3, 4]), np.ones(4)
+    assert estimate_mean(times, values, weights) == pytest.approx((2.5, 2.353 * math.sqrt(5 / 12)), rel=1e-3)
+    assert estimate_mean(times[:3], values[:3], weights[:3]) is None
 
 
 @pytest.mark.parametrize(
@@ -141,7 +149,7 @@ def test_times_next_to_another_aggressor_are_not_quiet() -> None:
 
 @pytest.mark.parametrize(("node_cores", "names"), [(16.0, [HOG]), (32.0, [])])
 def test_requests_are_too_low_only_on_a_full_node(node_cores: float, names: list[str]) -> None:
-    findings = Findings(other_causes=[OvercommittedNode(victim=WEB, node="n1", slowdown=1.0, periods=[(BEGIN, END)])])
+    findings = Findings(other_causes=[OvercommittedNode(victim=WEB, node="n1", slowdown=1.0, periods=BURSTS)])
     assert (
         assessments.measure(findings, table(web(), hog(), node_cores=node_cores)).other_causes[0].underrequested
         == names
@@ -152,12 +160,12 @@ def test_requests_are_too_low_only_on_a_full_node(node_cores: float, names: list
 @pytest.mark.parametrize(
     ("slowdown", "load", "verdict"), [(0, 2, "fixed"), (1, 0.7, "still_there"), (0, 0.5, "too_early")]
 )
-def test_latency_is_compared_at_equal_load(slowdown: float, load: float, verdict: str) -> None:
-    comparison = compare(web(slowdown, load), hog())
+def test_latency_is_compared_with_the_calm_times_at_the_same_load(slowdown: float, load: float, verdict: str) -> None:
+    comparison = compare(web(slowdown, load, **RAISED), hog())
     [outcome] = comparison.outcomes
     assert outcome.verdict == verdict
     if verdict != "too_early":
-        assert outcome.change == pytest.approx((1 + slowdown) / 2 - 1, abs=1e-9)
+        assert outcome.change == pytest.approx(load * (1 + slowdown) / 2 - 1, abs=1e-9)
     assert WEB not in [effect.workload for effect in comparison.side_effects]
 
 
@@ -183,53 +191,35 @@ def test_price_of_a_change_is_reported() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("limit", "verdict"), [(2.0, "fixed"), (1.0, "too_early")])
 def test_throttling_must_end_through_a_higher_limit(limit: float, verdict: str) -> None:
-    before = assessments.measure(LIMIT, table(web(throttled_ratio=0.5 * BUSY, cpu_limit_cores=1.0)))
+    before = scan(LIMIT, web(throttled_ratio=0.5 * BUSY, cpu_limit_cores=1.0))
     assert compare(web(0, throttled_ratio=0.0, cpu_limit_cores=limit), before=before).outcomes[0].verdict == verdict
 
 
 @pytest.mark.parametrize(("kind", "verdict"), [("job", "fixed"), ("deployment", "too_early")])
 def test_aggressor_of_an_unknown_kind_is_followed(kind: str, verdict: str) -> None:
     before = replace(BEFORE, findings=[replace(BEFORE.findings[0], aggressor="batch/controller/hog")])
-    assert compare(web(0), hog(name=f"batch/{kind}/hog"), before=before).outcomes[0].verdict == verdict
+    assert compare(web(0, **RAISED), hog(name=f"batch/{kind}/hog"), before=before).outcomes[0].verdict == verdict
 
 
-SLOW = SlowNode(victim=WEB, node="n1", slowdown=1.0, periods=[(BEGIN, END)])
+SLOW = SlowNode(victim=WEB, node="n1", slowdown=1.0, periods=BURSTS)
 
 
 @pytest.mark.parametrize(
-    ("after", "start", "node", "verdict"),
+    ("slowdown", "node", "nodes", "verdict"),
     [
-        ([SLOW], BEGIN, "n1", "too_early"),
-        ([SLOW], END, "n1", "still_there"),
-        ([replace(SLOW, periods=[(BEGIN, END + HOUR)])], BEGIN, "n1", "still_there"),
-        ([], END, "n1", "too_early"),
-        ([], END, "n2", "fixed"),
-        ([], END, "n3", "too_early"),  # The API still lists n1, so only its metrics are missing.
+        (1, "n1", ["n1"], "still_there"),
+        (0, "n1", ["n1"], "too_early"),
+        (0, "n2", ["n2"], "fixed"),
+        (0, "n2", ["n1", "n2"], "too_early"),  # The next pod can return to n1.
     ],
 )
-def test_slow_node_is_fixed_only_when_it_is_empty(after: list, start: datetime, node: str, verdict: str) -> None:
-    before = Findings(other_causes=[replace(SLOW, since=BEGIN, last_seen=END)], until=END)
+def test_slow_node_is_fixed_only_when_it_is_empty(slowdown: float, node: str, nodes: list, verdict: str) -> None:
+    before = scan(Findings(other_causes=[SLOW], until=END), web())
     findings = assessments.complete_findings(
-        Findings(other_causes=after or before.other_causes),
-        table(web(node=node), start=start),
-        lambda: build_cluster({"n2": "4"} if node == "n2" else {"n1": "4", "n3": "4"}).state,
-        evidence=Evidence(period=Period(start, END + HOUR)),
+        replace(before, until=END + HOUR),
+        table(web(slowdown, node=node), start=END),
+        lambda: build_cluster(dict.fromkeys(nodes, "4")).state,
+        evidence=Evidence(period=Period(END, END + HOUR)),
         baseline=before,
     )
     assert findings.baseline.outcomes[0].verdict == verdict
-
-
-@pytest.mark.parametrize(
-    ("change", "remaining", "verdict"),
-    [
-        ((-0.6, 0.1), (0.28, 0.12), "fixed"),
-        ((-0.6, 0.7), (0.28, 0.12), "too_early"),
-        ((-0.28, 0.1), (0.28, 0.12), "too_early"),
-        ((-0.6, 0.1), (0.29, 0.07), "too_early"),
-        ((-0.6, 0.1), (0.28, 0.13), "too_early"),
-        ((-0.6, 0.1), (0.29, 0.06), "still_there"),
-    ],
-)
-def test_thresholds_for_a_doubled_latency(change, remaining, verdict: str) -> None:
-    """The logarithms of 2, 3/2, 4/3 and 5/4 are 0.693, 0.405, 0.288 and 0.223."""
-    assert compare_slowdowns(1.0, MeasuredValue(*change), MeasuredValue(*remaining)) == verdict

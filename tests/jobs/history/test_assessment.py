@@ -96,9 +96,10 @@ STORIES = [
     ("KVe.", "changed", "too_early"),
     ("KM..", "changed", "too_early"),
     ("KMb.", "apart", "fixed"),
-    ("KAe.", "fixed", "fixed"),
+    ("KAe.", "apart", "fixed"),
     ("KVU.", "changed", "too_early"),
-    ("KVUb.", "fixed", "fixed"),
+    ("KVUb.", "changed", "too_early"),
+    ("KVU.b.", "fixed", "fixed"),
     ("KVb.K.", "active plan", "still_there"),
     ("KVb.0.", "active plan", "too_early"),
     ("KVKAb.", "fixed", "fixed"),
@@ -164,12 +165,12 @@ def test_a_change_that_came_before_the_harm_is_no_fix():
         for minute in range(60)
     ]
     loss = PAIR.subject._asdict() | {"hour": hour, "source": "activations", "resource": "", "is_measured": True}
-    loss |= {"last_seen": hour + timedelta(minutes=25), "is_together": True, "is_busy": True}
+    loss |= {"last_seen": hour + timedelta(minutes=25)}
     evidence = Evidence(period=Period(hour, UNTIL), loss=pa.Table.from_pylist([loss], HOURLY_LOSS))
     windows = pa.Table.from_pylist(rows, WINDOWS)
     options = AssessmentOptions(read_state=NO_API, functions=(WEB,))
     [finding] = assessment.complete_findings(Findings(findings=[PAIR]), evidence, windows, options).findings
-    assert (finding.state, finding.change, finding.settings["aggressor_request"]) == ("active", None, 0.15)
+    assert (finding.state, finding.change) == ("active", None)
 
 
 def separated(steps_ago, edited_steps_ago=None, key=HOSTNAME):

@@ -1,16 +1,12 @@
 """The plan picks the remedy that fits the cause and that the cluster allows, or says why there is none."""
 
 import pytest
-from featurestore.proofs.course import Course
-from featurestore.proofs.fixes import Retest
-from featurestore.proofs.states import judge_state
+from msgspec import structs
 from msgspec.structs import replace
 
+from featurestore.findings.status import Case, judge
 from featurestore.records.finding_parts import (
     Action,
-    ChangeKind,
-    FixVerdict,
-    KnownChange,
 )
 from featurestore.records.findings import (
     CpuLimit,
@@ -20,6 +16,7 @@ from featurestore.records.findings import (
     OwnLoad,
     SlowNode,
 )
+from featurestore.records.proofs import ChangeKind, FixVerdict, KnownChange, Proof
 from pipeline.objects.pods import EPOCH
 from rules.remedies.cpu_weights import Demand, predict_wait
 from rules.remedies.drafts import Draft
@@ -473,9 +470,8 @@ def test_victim_that_may_not_be_evicted_leaves_a_slow_node_by_a_rollout() -> Non
 def test_raised_request_is_no_remedy_if_the_slowdown_is_still_measured() -> None:
     findings = build_findings()
     change = KnownChange(kind=ChangeKind.SETTINGS, at=EPOCH, description="", is_remedy=True)
-    findings = findings.with_causes(
-        [judge_state(findings.findings[0], Course(), change, Retest(FixVerdict.STILL_THERE, ""))]
-    )
+    proof = Proof(change=change, verdict=FixVerdict.NOT_FIXED, reason="")
+    findings = findings.with_causes([judge(Case(finding=structs.replace(findings.findings[0], proof=proof)))])
     cluster = build_cluster(THREE, workload(WEB, TWO, container(request="800m")), SERVER)
     assert first_action(findings, cluster).kind == "separate"
 

@@ -6,16 +6,19 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pytest
-from featurestore.proofs.relief import measure_load_test
 from msgspec.structs import replace
 
 from colocation_advisor.report.problems import outline_problems
+from featurestore.findings.course import Course
 from featurestore.findings.ranking import Evidence, shorten_names
+from featurestore.loss.traffic import Measurements
 from featurestore.problems.grouping import add_problems, list_problems
-from featurestore.proofs.measurements import History
+from featurestore.proofs.selection import FixTests
 from featurestore.records.finding_parts import Action, ActionKind, FindingState, Harm, Severity
 from featurestore.records.findings import Dependency, Findings
+from featurestore.records.hourly_loss import HOURLY_LOSS
 from featurestore.records.incidents import HarmKind, Incident, IncidentConsumer, IncidentVictim, SharedResource
+from featurestore.records.proofs import ChangeKind, KnownChange
 from jobs.history.assessment import AssessmentOptions, assess
 from pipeline.records import Period
 from tests.support.assessments import NO_API, list_incident_findings
@@ -53,23 +56,33 @@ def assess_until(minutes: int, web_ms: float, previous: Findings | None = None, 
     return assess(evidence, record(minutes, web_ms), AssessmentOptions(read_state=NO_API, previous=previous))
 
 
-@pytest.mark.parametrize(("minutes", "web_ms", "state"), [(32, 45, "changed"), (35, 45, "fixed"), (35, 85, "active")])
-def test_a_proof_needs_enough_of_the_load_and_less_than_half_of_the_delay(minutes, web_ms, state) -> None:
+@pytest.mark.parametrize(
+    ("minutes", "web_ms", "state"),
+    [(32, 45, "changed"), (35, 45, "fixed"), (35, 85, "partly_fixed"), (35, 98, "active")],
+)
+def test_a_proof_needs_enough_of_the_load_and_at_most_a_third_of_the_delay(minutes, web_ms, state) -> None:
     [finding] = assess_until(minutes, web_ms).findings
     assert (finding.state, finding.may_alert) == (state, state != "fixed")
 
 
-@pytest.mark.parametrize(("inherited_s", "expected"), [(0.06, (FRONT, 0.75)), (0.02, (WEB, 0.25))])
-def test_a_caller_counts_if_it_inherited_most_of_its_delay(inherited_s, expected) -> None:
+@pytest.mark.parametrize(
+    ("slowdown", "is_confirmed", "expected"),
+    [(1.5, True, (FRONT, 0.75)), (0.5, True, (WEB, 0.25)), (1.5, False, (WEB, 0.25))],
+)
+def test_a_confirmed_caller_counts_if_it_inherited_most_of_its_delay(slowdown, is_confirmed, expected) -> None:
     [finding] = list_incident_findings([BURST])
-    harm = Harm(usual_latency_s=0.04, latency_s=0.04 + inherited_s)
-    caller = Dependency(victim=FRONT, path=[FRONT, WEB], origin_id=finding.id, harm=harm)
-    history = History(record(35, 55, 85), [HOG, WEB, FRONT])
-    test = measure_load_test(finding, [caller], [BURST], history, BEGIN + 20 * MINUTE)
-    assert (test.relief.workload, test.relief.remaining) == pytest.approx(expected)
+    link = {"origin_id": finding.id, "linked_id": finding.id, "is_confirmed": is_confirmed}
+    caller = Dependency(victim=FRONT, path=[FRONT, WEB], harm=Harm(slowdown=slowdown), **link)
+    findings = Findings(findings=[finding], other_causes=[caller])
+    courses = {finding.id: Course(occurrences=[BURST])}
+    tests = FixTests(findings, courses, HOURLY_LOSS.empty_table(), [BURST], Measurements(record(35, 55, 85)))
+    test = tests.build(finding)
+    change = KnownChange(kind=ChangeKind.SETTINGS, at=BEGIN + 20 * MINUTE)
+    relief = test.run(change, test.measure_before(None, change.at), has_moved=False, earlier=None).reliefs[0]
+    assert (relief.before.workload, relief.remaining) == pytest.approx(expected)
 
 
-def test_the_promise_and_the_result_outlive_a_change_that_has_failed() -> None:
+def test_the_promise_and_the_result_outlive_a_change_that_has_left_most_of_the_harm() -> None:
     before = assess_until(15, 85)
     title = "Set a CPU limit of 500m."
     ids = [before.findings[0].id]
@@ -77,7 +90,7 @@ def test_the_promise_and_the_result_outlive_a_change_that_has_failed() -> None:
     changed = assess_until(32, 85, replace(before, plan=[advice]))
     again = replace(BURST, start=BEGIN + 30 * MINUTE, end=None, last_seen=BEGIN + 36 * MINUTE)
     failed = assess_until(36, 85, changed, again)
-    assert failed.findings[0].change is None
+    assert failed.findings[0].state == "partly_fixed"
     [card] = outline_problems(failed, shorten_names(failed), list_problems(failed, failed.findings))
     assert 'Promised: 50 % less harm, for "Set a CPU limit of 500m".' in card.status
     assert "25 % less delay; shop/web took 100 → 85 ms" in card.status

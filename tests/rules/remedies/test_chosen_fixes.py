@@ -1,14 +1,10 @@
 """The service keeps each problem's fix from one plan to the next, while that is safe and enough."""
 
-from unittest.mock import Mock
-
-import msgspec
 import pytest
 from msgspec.structs import replace
 
-from featurestore.problems.published import encode_plan
-from featurestore.records.finding_parts import Attempt, Severity
 from featurestore.records.findings import Findings
+from featurestore.records.proofs import ChangeKind, FixVerdict, KnownChange, Proof
 from rules.remedies import plan
 from rules.remedies.model.cluster import Cluster
 from rules.remedies.options import raise_request
@@ -16,7 +12,6 @@ from tests.support.assessments import judge_and_plan
 from tests.support.plan_clusters import (
     HOG,
     WEB,
-    budget,
     build_cluster,
     build_findings,
     container,
@@ -36,42 +31,13 @@ FINDINGS = build_findings()
 [PAIR] = FINDINGS.findings
 
 
-def publish(findings: Findings, cluster: Cluster, previous: Findings | None = None, *, checks_all=True) -> Findings:
-    result = plan.add_plan(findings, cluster, for_teams=True, previous=previous, checks_all=checks_all)
-    return msgspec.json.decode(encode_plan(result), type=Findings)
-
-
-@pytest.fixture(autouse=True)
-def check_team_plans() -> None:
-    """Replace the common check, whose own plans would be counted."""
+def publish(findings: Findings, cluster: Cluster, previous: Findings | None = None) -> Findings:
+    return plan.add_plan(findings, cluster, for_teams=True, chosen_fixes=previous.chosen_fixes if previous else ())
 
 
 @pytest.fixture(scope="module")
 def first() -> Findings:
     return publish(FINDINGS, ONE_NODE)
-
-
-@pytest.fixture
-def planner(monkeypatch: pytest.MonkeyPatch) -> Mock:
-    spy = Mock(wraps=plan.choose_options)
-    monkeypatch.setattr(plan, "choose_options", spy)
-    return spy
-
-
-def test_a_collection_repeats_the_plans_of_an_unchanged_problem(first, planner) -> None:
-    later = replace(FINDINGS, findings=[replace(PAIR, rank=2, latency_cost_s_per_day=1900.0)])
-    second = publish(later, ONE_NODE, first, checks_all=False)
-    assert not planner.called
-    assert second.plan == [replace(first.plan[0], findings=[2])]
-    assert second.team_plans["shop"][0].changes == first.team_plans["shop"][0].changes
-
-
-@pytest.mark.parametrize(
-    "worse", [{"latency_cost_s_per_day": 2100.0}, {"severity": Severity.CRITICAL}, {"disruptions": 1}]
-)
-def test_a_collection_plans_for_a_problem_that_is_clearly_worse(first, planner, worse) -> None:
-    publish(replace(FINDINGS, findings=[replace(PAIR, **worse)]), ONE_NODE, first, checks_all=False)
-    assert planner.called
 
 
 @pytest.mark.parametrize(
@@ -85,14 +51,9 @@ def test_a_collection_plans_for_a_problem_that_is_clearly_worse(first, planner, 
 )
 def test_no_command_outlives_its_target(first, objects) -> None:
     [old] = first.plan[0].changes
-    second = publish(FINDINGS, build_cluster({"n1": "16"}, *objects, CULPRIT), first, checks_all=False)
+    second = publish(FINDINGS, build_cluster({"n1": "16"}, *objects, CULPRIT), first)
     assert old.command
-    assert old.command not in repr([second.plan, second.team_plans, second.kept_plans])
-
-
-def test_a_new_policy_is_checked_at_once(first, planner) -> None:
-    publish(FINDINGS, build_cluster({"n1": "16"}, SERVER, CULPRIT, budget(maxUnavailable=0)), first, checks_all=False)
-    assert planner.called
+    assert old.command not in repr([second.plan, second.team_plans, second.chosen_fixes])
 
 
 def test_a_fix_stays_although_a_better_one_has_become_possible(first) -> None:
@@ -148,4 +109,19 @@ def test_a_victim_that_has_left_with_its_new_request_is_not_asked_for_more() -> 
     spread = build_cluster(TWO, workload(WEB, ["n2"]), CULPRIT)
     state = plan.build_state(FINDINGS, spread)
     assert raise_request.propose(state, [PAIR]).draft.changes
-    assert raise_request.propose(state, [replace(PAIR, attempt=Attempt(UNTIL))]) is None
+    assert (
+        raise_request.propose(
+            state,
+            [
+                replace(
+                    PAIR,
+                    proof=Proof(
+                        change=KnownChange(kind=ChangeKind.SETTINGS, at=UNTIL),
+                        verdict=FixVerdict.NOT_FIXED,
+                        reason="",
+                    ),
+                )
+            ],
+        )
+        is None
+    )
