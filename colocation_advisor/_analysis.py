@@ -12,6 +12,7 @@ from colocation_advisor._result import Result
 from colocation_advisor._training import CLUSTER, train_model
 from colocation_advisor.scanner import options as scan_options
 from colocation_advisor.scanner.analysis import run_scan
+from colocation_advisor.scanner.question import answer_from_kept_scan
 from colocation_advisor.scanner.result import ScanResult
 from featurestore.arrow_conversion import to_frame
 from featurestore.findings.node_map import read_node_map
@@ -84,7 +85,8 @@ def scan(url: str | None = None, **options: Unpack[ScanOptions]) -> Result:
     """
     logs.configure_for_library()
     values = {name: _convert_option(name, value) for name, value in options.items() if value is not None}
-    return Result(run_scan(scan_options.ScanOptions(url=url, **values)))
+    converted = scan_options.ScanOptions(url=url, **values)
+    return Result(answer_from_kept_scan(converted) or run_scan(converted))
 
 
 def _convert_option(name: str, value: object) -> Any:

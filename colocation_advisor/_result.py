@@ -103,7 +103,7 @@ class Result:
 
     @property
     def windows(self) -> pd.DataFrame:
-        """The analysed windows, in the format of `analyze`. A scan keeps the newest 2.5 million."""
+        """The analysed windows, in the format of `analyze`. A scan has the newest 2.5 million, or one workload's."""
         return to_frame(self._result.windows)
 
     def to_dict(self) -> dict[str, Any]:

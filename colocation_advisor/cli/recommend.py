@@ -16,6 +16,7 @@ from colocation_advisor.cli.common import (
     progress_bar,
     read_settings,
     read_snapshot,
+    report,
     select_cluster,
     track_progress,
     utc_now,
@@ -102,7 +103,7 @@ def recommend(
     yes. Use -o kustomize to get the fixes as a patch, or -o patch for the JSON patch that the webhook would apply.
 
     With a settings file or a store, the command uses the collected history. Without them, or with an option for the
-    connection, it reads the cluster as colocate scan does. It changes nothing there.
+    connection, it reads the cluster as colocate scan does, or uses a scan of the last hour. It changes nothing there.
 
     Exits with code 1 if the verdict is no, which means that some pods would not start; see --fail-on.
     """
@@ -172,6 +173,11 @@ def _read_cluster(
 
 
 def _scan(options: "ScanOptions") -> "ScanResult":
+    from colocation_advisor.scanner.release_cluster import read_recent_scan
+
+    if result := read_recent_scan(options, utc_now(), report):
+        return result
+
     from colocation_advisor.scanner.analysis import run_scan
 
     with progress_bar() as bar:

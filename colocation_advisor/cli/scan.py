@@ -34,6 +34,7 @@ from pipeline.times import parse_bounds
 
 if TYPE_CHECKING:
     from colocation_advisor.scanner.options import ScanOptions
+    from colocation_advisor.scanner.result import ScanResult
     from featurestore.records.findings import Findings
 
 #: A heading in ``--help``.
@@ -127,9 +128,8 @@ def scan(
     start, end = parse_bounds(since, until, "--")
 
     from colocation_advisor.report.acceptance import describe_subject
-    from colocation_advisor.report.incidents import preview_incidents
     from colocation_advisor.scanner import output_files
-    from colocation_advisor.scanner.analysis import run_scan
+    from colocation_advisor.scanner.question import answer_from_kept_scan
     from featurestore.findings import acceptance
     from jobs.runtime import logs
 
@@ -150,15 +150,7 @@ def scan(
         processes=True,
     )
     output_files.check_destinations(html, patches)
-    preview: list[str] = []
-    with _explain_interruption(), progress_bar(preview) as bar:
-        result = run_scan(
-            options,
-            lambda task, unit: track_progress(bar, task, unit),
-            warn,
-            lambda incidents: preview.extend(preview_incidents(incidents)),
-            None if bar.disable else _show_preview,
-        )
+    result = answer_from_kept_scan(options) or _run_scan(options)
     findings = result.findings
     exit_code = write_result(result, output, html=html, patches=patches, limit=limit, verbose=verbose)
     if output is FindingsFormat.table and findings.plan and baseline is None:
@@ -178,6 +170,21 @@ def scan(
         warn("no workload could be checked")
         raise typer.Exit(EXIT_PARTIAL)
     raise typer.Exit(exit_code)
+
+
+def _run_scan(options: "ScanOptions") -> "ScanResult":
+    from colocation_advisor.report.incidents import preview_incidents
+    from colocation_advisor.scanner.analysis import run_scan
+
+    preview: list[str] = []
+    with _explain_interruption(), progress_bar(preview) as bar:
+        return run_scan(
+            options,
+            lambda task, unit: track_progress(bar, task, unit),
+            warn,
+            lambda incidents: preview.extend(preview_incidents(incidents)),
+            None if bar.disable else _show_preview,
+        )
 
 
 def _show_preview(findings: "Findings") -> None:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from difflib import get_close_matches
 from functools import partial
 from typing import Final
@@ -14,8 +14,10 @@ from colocation_advisor.scanner.baseline import check_baseline, read_baseline
 from colocation_advisor.scanner.cache import Progress
 from colocation_advisor.scanner.coverage import add_coverage
 from colocation_advisor.scanner.helm import load_charts
-from colocation_advisor.scanner.history import ScanHistory, add_other_nodes, open_history
-from colocation_advisor.scanner.options import MAX_DAYS, ScanOptions
+from colocation_advisor.scanner.history import ScanHistory, open_history
+from colocation_advisor.scanner.kept_scan import KeptScan, ScanRecord, build_scan_snapshot, keep_scan
+from colocation_advisor.scanner.options import ScanOptions
+from colocation_advisor.scanner.question import answer_question, find_workload, resolve_days
 from colocation_advisor.scanner.result import ScanResult
 from featurestore.arrow_conversion import to_frame
 from featurestore.findings.node_map import read_node_map
@@ -29,12 +31,10 @@ from featurestore.loss.calls import list_call_claims, list_confirmed
 from featurestore.loss.rollouts import find_slow_revisions
 from featurestore.loss.service_rows import measure_services
 from featurestore.loss.windows import measure_windows
-from featurestore.problems.breakdown import explain_range
-from featurestore.problems.measured_range import RangeHistory, choose_reference
 from featurestore.records.findings import Findings
 from featurestore.records.incidents import Incident
 from featurestore.registry.slices import read_range
-from featurestore.store import loss_queries, queries
+from featurestore.store import loss_queries, queries, window_queries
 from featurestore.training import window_slices
 from featurestore.training.loss_update import measure_stored_windows
 from featurestore.windows.analysis import WindowAnalysis, analyze_windows, pool_slices
@@ -51,10 +51,6 @@ from rules.remedies.delivery.helm_values import ValuesFinder
 #: a few of the smallest slowdowns.
 _MAX_WINDOWS: Final = MAX_WINDOWS
 _MAX_POD_DAYS: Final = 3_500
-_NO_ACTIVATIONS: Final = (
-    "A scan reads no activations, so it sees only how long the function's pods waited. With OpenWhisk's API, colocate"
-    " collect would measure its durations."
-)
 
 #: Starts a task, given its name and the unit of its work, and returns its progress callback.
 StartTask = Callable[[str, str], Progress]
@@ -67,7 +63,7 @@ def run_scan(
     show_incidents: Callable[[Sequence[Incident]], None] = lambda incidents: None,
     show_preview: Callable[[Findings], None] | None = None,
 ) -> ScanResult:
-    """Read a cluster's history from Prometheus and analyse it.
+    """Read a cluster's history from Prometheus, analyse it, and keep the result.
 
     `announce` receives the size of a long scan, and warnings about charts. `show_incidents` receives the incidents
     of the result before the fits begin. `show_preview` receives the findings of a long scan's newest day before the
@@ -77,15 +73,7 @@ def run_scan(
         BadInput: If an option is invalid, Prometheus cannot be found, or the cache cannot be written.
         SourceError: If a query fails.
     """
-    if options.since is not None:
-        length = (options.until or datetime.now(UTC)) - options.since
-        if not timedelta(0) < length <= timedelta(days=MAX_DAYS):
-            raise BadInput(
-                f"--since: must be before the end of the period, by at most {MAX_DAYS} days; an age counts from now"
-            )
-        if options.workload is not None:
-            length += choose_reference(length)
-        options = replace(options, days=min(length / timedelta(days=1), MAX_DAYS))
+    options = resolve_days(options)
     baseline = read_baseline(options.baseline) if options.baseline else None
     charts = load_charts(options.charts, options.values)
     reading = start_task("reading Prometheus", "minutes")
@@ -93,15 +81,39 @@ def run_scan(
     def report_reading(done_s: int, total_s: int) -> None:
         reading(done_s // 60, total_s // 60)
 
-    preview = partial(_preview, options, start_task, show_preview) if show_preview else None
+    preview = partial(_preview, options, start_task, show_preview) if show_preview and not options.workload else None
     with open_history(options, report_reading, announce, preview=preview) as history:
-        if history.workload and history.windows:
-            history = add_other_nodes(history, options, report_reading)
-        result = _analyze(history, options, start_task, show_incidents, baseline, charts)
+        workload = None
+        reported = options
+        if options.workload is not None:
+            workload = find_workload(options.workload, history.store, history.incidents)
+            show_incidents(select_victims(history.incidents, lambda name: name == workload))
+            reported = replace(options, since=None, namespaces=())
+        result = _analyze(history, reported, start_task, show_incidents, baseline, charts)
+        if history.windows:
+            kept = _prepare_keeping(history, result)
+            keep_scan(kept, reported)
+            if workload:
+                result = answer_question(kept, workload, options)
     for chart in charts.values():
         for warning in sorted(chart.warnings):
             announce(warning)
     return result
+
+
+def _prepare_keeping(history: ScanHistory, result: ScanResult) -> KeptScan:
+    findings = result.findings
+    assert findings.since and findings.until
+    record = ScanRecord(
+        period=Period(findings.since, findings.until),
+        until=history.until,
+        window_s=history.window_s,
+        windows=history.windows,
+        match=history.match,
+        series_counts=history.series_counts,
+        node_memory=history.node_memory,
+    )
+    return KeptScan(record, build_scan_snapshot(result), history.store)
 
 
 def _preview(
@@ -135,15 +147,15 @@ def _analyze(
         closest = " or ".join(get_close_matches(options.namespaces[0], present, 1, 0))
         raise BadInput(f"--namespace: no pod ran in {options.namespaces[0]} in this period; did you mean {closest}?")
     period = Period(history.since, history.until)
-    calls = history.read_calls()
+    calls = store.read(lambda con: queries.read_calls(con, cluster))
     related = list_confirmed(calls)
 
     def is_reported(workload: str) -> bool:
-        namespace = workload.partition("/")[0]
-        return history.workload in (None, workload) and (not options.namespaces or namespace in options.namespaces)
+        return not options.namespaces or workload.partition("/")[0] in options.namespaces
 
     incidents = select_period(history.incidents, options.since) if options.since else history.incidents
-    show_incidents(select_victims(incidents, is_reported))
+    if options.workload is None:
+        show_incidents(select_victims(incidents, is_reported))
     if len(select_victims(history.incidents, is_reported)) > len(select_victims(incidents, is_reported)):
         notes.insert(0, "The time before --since was read only for comparison, and has incidents that are not shown.")
 
@@ -151,8 +163,8 @@ def _analyze(
     plan = _plan_slices(history)
     is_small = len(plan.wanted) == 1 and history.windows <= _MAX_WINDOWS
     # The final analysis reuses a preview's stored slices.
-    if history.workload or (is_small and not history.is_preliminary):
-        windows = history.read_windows(period)
+    if is_small and not history.is_preliminary:
+        windows = window_queries.read_windows(store, cluster, period)
         marked = mark_windows(windows, claims + list_call_claims(windows, calls))
         with open_local_workers(processes=options.processes) as map_victims:
             progress = start_task("analysing", "regressions")
@@ -169,7 +181,7 @@ def _analyze(
         for span, estimates in slices.items():
             of_slice = store.read(partial(window_slices.read_claims, cluster=cluster, period=span))
             fitted.append(measure_stored_windows(store, cluster, span, estimates, causes, of_slice))
-        windows = history.read_windows(newest)
+        windows = window_queries.read_windows(store, cluster, newest)
         notes += limit_notes
     if baseline:
         check_baseline(baseline, period.until, history.source, windows)
@@ -180,8 +192,7 @@ def _analyze(
     reported = _include_incidents(period, incidents, options.since)
     gaps = store.read(lambda con: loss_queries.find_gaps(con, cluster, period))
     loss = pa.concat_tables([tabulate_loss(history.incidents, reported.since), *fitted, gaps]).unify_dictionaries()
-    complete = history.select_complete(windows)
-    loss = pa.concat_tables([loss, measure_services(complete, loss, period.since, revisions, calls)])
+    loss = pa.concat_tables([loss, measure_services(windows, loss, period.since, revisions, calls)])
     evidence = Evidence(
         pairs=pairs,
         workloads=workloads,
@@ -199,16 +210,12 @@ def _analyze(
         read_throttling=history.read_throttling,
         read_held_peak=history.read_held_peak,
         read_allocatable=history.read_allocatable,
-        is_reported=is_reported if options.namespaces and not history.workload else None,
-        planned_for=history.workload or "",
+        is_reported=is_reported if options.namespaces else None,
         function_teams=dict.fromkeys(filter(is_function, workloads["workload"]), ""),
         baseline=baseline,
         charts=charts,
     )
     findings = assess(evidence, windows, assessment)
-    if history.workload:
-        kernels = store.read(lambda con: queries.read_kernels(con, cluster))
-        findings = _explain_workload(findings, history, options, evidence, RangeHistory(complete, calls, kernels))
     findings = add_coverage(findings, history, workloads[[is_reported(name) for name in workloads["workload"]]])
     findings = msgspec.structs.replace(findings, source=history.source, is_past=False, plan_as_of=None)
     if options.until and is_past(options.until):
@@ -221,33 +228,6 @@ def _analyze(
 
 def _list_causes(analysis: WindowAnalysis) -> list[KnownCause]:
     return list_causes(to_frame(analysis.pairs), to_frame(analysis.workload_assessments))
-
-
-def _explain_workload(
-    findings: Findings, history: ScanHistory, options: ScanOptions, evidence: Evidence, series: RangeHistory
-) -> Findings:
-    """Apply `explain_range`, and leave out what the scan knows about other workloads."""
-    workload = history.workload
-    assert workload and evidence.period
-    requested = Period(options.since or evidence.period.since, options.until or datetime.now(UTC))
-    answer = explain_range(findings, series, workload, requested, evidence.loss, history.until)
-    if is_function(workload) and answer.breakdown and answer.breakdown.mean_latency_s is None:
-        breakdown = msgspec.structs.replace(answer.breakdown, notes=[_NO_ACTIVATIONS])
-        answer = msgspec.structs.replace(answer, breakdown=breakdown)
-    check = answer.baseline
-    if check:
-        outcomes = [each for each in check.outcomes if each.victim == workload]
-        new = [each.rank for each in answer.findings if each.rank in check.new_findings]
-        check = msgspec.structs.replace(check, outcomes=outcomes, new_findings=new)
-    return msgspec.structs.replace(
-        answer,
-        until=min(requested.until, evidence.period.until) if requested.since < history.until else requested.until,
-        workloads=1,
-        assessed=1 - len(answer.not_assessed),
-        baseline=check,
-        latency_metrics={name: metric for name, metric in answer.latency_metrics.items() if name == workload},
-        acceptances=[each for each in answer.acceptances if each.victim == workload],
-    )
 
 
 def _include_incidents(period: Period, incidents: Sequence[Incident], since: datetime | None) -> Period:

@@ -4,11 +4,7 @@ The cache has one directory for each combination of server, tenant, query option
 named after their hash. It holds a store and a small state file, and neither contains credentials.
 """
 
-import os
-import shutil
-import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -17,8 +13,8 @@ from typing import Final
 
 import msgspec
 from duckdb import DuckDBPyConnection
-from filelock import FileLock
 
+from colocation_advisor.scanner.cache_directory import CLUSTER, LOCK_FILE, STORE_FILE, delete_path
 from colocation_advisor.scanner.connection import ClusterView
 from featurestore.incidents.history.occurrences import select_period
 from featurestore.records.incidents import Incident
@@ -32,15 +28,13 @@ from pipeline.collectors.windows.collector import collect_windows
 from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.survey import QueryOptions, Survey, choose_window_length
-from pipeline.errors import BadInput, CorruptFileError
+from pipeline.errors import CorruptFileError
 from pipeline.inventory import SeenMetrics
 from pipeline.node_timeline import ExitReport
 from pipeline.objects.workloads import map_guesses_to_owners
 from pipeline.records import Batch, LatencySource
 from pipeline.source_interfaces import MetricsSource
 
-#: Name of the cluster in the cached store.
-CLUSTER: Final = "default"
 #: Raise the first number when the meaning of cached rows changes. A cache of another version is not opened.
 CACHE_VERSION: Final = (7, migrations.latest_version())
 #: Samples may arrive this late, so the next scan reads the most recent windows again.
@@ -52,7 +46,6 @@ _DAY_S: Final = 86_400
 _SAMPLE_S: Final = 7200
 #: A scan that has more pod days to read is *long*, and begins with the newest day.
 _LONG_POD_DAYS: Final = 2_500
-_LOCK_FILE: Final = "lock"
 #: Called with the seconds of history that have been read, and the total.
 Progress = Callable[[int, int], None]
 
@@ -72,7 +65,6 @@ class CacheState(msgspec.Struct):
     notes: set[str] = set()
     seen: SeenMetrics = SeenMetrics()
     timers: dict[str, list[str]] = {}
-    nodes: tuple[str, ...] = ()
     day_start_s: int = 0
     series_counts: dict[int, int] = {}
     #: The period that has been searched for incidents, and the notes of that search.
@@ -100,42 +92,6 @@ class CacheSummary:
     serving: frozenset[str]
 
 
-def default_cache_directory() -> Path:
-    """Return the directory for scans in the user's cache, following the XDG Base Directory Specification."""
-    return Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "colocate" / "scan"  # noqa: PTH111
-
-
-@contextmanager
-def lock_cache(root: Path, key: str) -> Iterator[Path]:
-    """Yield a directory that only its owner can enter, once no other scan is writing to it."""
-    directory = root / key
-    try:
-        root.mkdir(mode=0o700, parents=True, exist_ok=True)
-        directory.mkdir(mode=0o700, exist_ok=True)
-        if directory.is_symlink() or (sys.platform != "win32" and directory.stat().st_uid != os.geteuid()):
-            raise BadInput(f"cache directory {directory}: is a link or belongs to another user; delete it")
-        directory.chmod(0o700)
-        with FileLock(directory / _LOCK_FILE):
-            for path in directory.iterdir():  # temporary files of a scan that was killed
-                is_scratch_directory = path.is_dir() and path.suffix != ".slices"
-                if path.name.startswith(".") or path.suffix == ".tmp" or is_scratch_directory:
-                    _delete(path)
-            try:
-                yield directory
-            finally:
-                for path in directory.iterdir():
-                    path.chmod(0o700 if path.is_dir() else 0o600)
-    except OSError as error:
-        raise BadInput(f"cache directory {root}: {error.strerror}; set XDG_CACHE_HOME to a writable one") from None
-
-
-def _delete(path: Path) -> None:
-    if path.is_dir():
-        shutil.rmtree(path)
-    else:
-        path.unlink()
-
-
 class Cache:
     """The cached store of one server. Call `plan`, `confirm_guesses` and `fill` first, in this order."""
 
@@ -152,7 +108,7 @@ class Cache:
         self._source = source
         self._queries = queries
         self._now = now
-        self.store = Store(directory / "history.duckdb")
+        self.store = Store(directory / STORE_FILE)
         self._state_file = directory / "state.json"
         self.state = CacheState(0, 0, 0, 0, 0.0)
         self._series_counts: dict[int, int] = {}
@@ -173,23 +129,19 @@ class Cache:
         """Empty the cache, choose the window length, and return the whole period as missing."""
         survey = self._survey_period(since, until)
         for path in self._directory.iterdir():
-            if path.name != _LOCK_FILE:
-                _delete(path)
+            if path.name != LOCK_FILE:
+                delete_path(path)
         seconds = choose_window_length(survey.pod_seconds, survey.resolution_s, survey.samples_per_pod_second)
         grid = Grid.within(since, until, seconds)
         self.state = CacheState(seconds, grid.start, grid.start, survey.resolution_s, survey.samples_per_pod_second)
         self.state.series_counts = self._series_counts
-        self.state.nodes = self._queries.nodes
         self.state.day_start_s = grid.start % _DAY_S
-        if self._is_long(survey):
+        if _is_long(survey):
             # The order decides which latency metric a workload gets, so it is the same with and without a preview.
             with_data_s = min(grid.end, int(survey.until)) - grid.start
             older_days = max(round(with_data_s / _DAY_S) - 1, 0)
             self.state.since = self.state.until = grid.start + older_days * _DAY_S
         return [(grid, survey)]
-
-    def _is_long(self, survey: Survey) -> bool:
-        return survey.pod_seconds > _LONG_POD_DAYS * _DAY_S and not self._queries.nodes
 
     def confirm_guesses(self, objects: workloads.ClusterObjects) -> bool:
         """Compare the workloads that earlier scans guessed from pod names with the Kubernetes objects.
@@ -235,7 +187,7 @@ class Cache:
                 state.until = at - surveys.SERIES_COUNT_STEP_S  # The server has more now.
                 break
         state.series_counts = self._series_counts
-        if state.since >= state.until or state.nodes != self._queries.nodes:
+        if state.since >= state.until:
             return None
         kept = (CLUSTER, to_datetime(state.since), to_datetime(state.until))
         query = 'SELECT count(*) FROM windows WHERE cluster = ? AND "time" >= ? AND "time" < ?'
@@ -254,7 +206,7 @@ class Cache:
             choose_window_length(pod_seconds * margin, state.resolution_s, state.samples_per_pod_second)
             for margin in (2 / 3, 3 / 2)
         )
-        if not (shortest <= state.window_s <= longest or state.nodes):
+        if not shortest <= state.window_s <= longest:
             return None
         self.state = state
         self._save_state()
@@ -316,7 +268,7 @@ class Cache:
             if not sources:
                 sources.update(self._find_first_sources(older, survey, known))
             read(replace(grid, start=older.end), survey)
-            if survey.split_for_queries(older) and self._is_long(survey):
+            if survey.split_for_queries(older) and _is_long(survey):
                 preview()
             for day in reversed(list(older.split(_DAY_S))):
                 read(day, survey)
@@ -404,6 +356,10 @@ class Cache:
         temporary = self._state_file.with_suffix(".tmp")
         temporary.write_bytes(msgspec.json.encode(self.state))
         temporary.replace(self._state_file)
+
+
+def _is_long(survey: Survey) -> bool:
+    return survey.pod_seconds > _LONG_POD_DAYS * _DAY_S
 
 
 def _find_timers(source: MetricsSource, survey: Survey, match: str) -> dict[str, list[str]]:

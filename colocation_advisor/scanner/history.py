@@ -10,50 +10,32 @@ from datetime import UTC, datetime, timedelta
 from functools import lru_cache, partial
 from typing import Final
 
-import pyarrow as pa
-import pyarrow.compute as pc
-
-from colocation_advisor.scanner.cache import (
-    CACHE_VERSION,
-    CLUSTER,
-    Cache,
-    Progress,
-    default_cache_directory,
-    lock_cache,
-)
+from colocation_advisor.scanner.cache import CACHE_VERSION, Cache, Progress
+from colocation_advisor.scanner.cache_directory import CLUSTER, default_cache_directory, lock_cache
 from colocation_advisor.scanner.connection import ClusterView, connect_prometheus, read_cluster
+from colocation_advisor.scanner.kept_scan import discard_scan
 from colocation_advisor.scanner.notes import list_notes
 from colocation_advisor.scanner.options import ScanOptions, parse_headers, validate_options
-from featurestore.findings.ranking import suggest_workloads
 from featurestore.records.incidents import Incident
-from featurestore.store import collected_windows, window_queries
-from featurestore.store import queries as stored
+from featurestore.store import collected_windows
 from featurestore.store.database import Store
 from jobs.history.assessment import ReadHeldPeak, ReadThrottling
 from jobs.history.window_collection import SCRAPE_DELAY
 from pipeline.collectors import memory_peaks
 from pipeline.collectors.throttling import read_throttling
-from pipeline.collectors.windows.collector import locate_workloads
-from pipeline.collectors.windows.counters import Grid, to_datetime
-from pipeline.collectors.windows.pod_history import KnownCluster
+from pipeline.collectors.windows.counters import to_datetime
 from pipeline.collectors.windows.survey import QueryOptions, Survey, read_own_cluster, survey_server
-from pipeline.errors import BadInput, ColocationError, SourceError
+from pipeline.errors import BadInput, SourceError
 from pipeline.formats import format_duration, join_names
-from pipeline.function_names import DEFAULT_NAMESPACES, is_function, is_same_in_pod_names
 from pipeline.inventory import Inventory, take_inventory
 from pipeline.objects.cluster_state import ClusterState
-from pipeline.objects.workloads import guess_workload
 from pipeline.records import Period
 from pipeline.source_interfaces import MetricsSource
-from pipeline.workload_names import WorkloadName
 
 #: The speed of a scan of unchanging pods with only latency and usage. More series make it slower.
 _POD_DAYS_PER_MINUTE: Final = 2_500
 #: A scan drops what lies outside its period, so periods below, between and from these lengths have separate caches.
 _CACHE_LENGTHS_DAYS: Final = (1, 7)
-#: For a question about one workload, all nodes are read from this long before its range, for less than a day.
-_CONTEXT: Final = timedelta(hours=4)
-_MAX_CONTEXT: Final = timedelta(hours=23)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,17 +55,16 @@ class ScanHistory:
         read_throttling: Asks Prometheus which containers of a pod were throttled.
         read_held_peak: Asks it for a pod's peak of memory without cache.
         read_allocatable: Returns the allocatable memory of each node.
-        workload: The full name of `ScanOptions.workload`, if that is set.
+        match: The label matchers that select the cluster's series.
+        series_counts: The result of `count_series` for the requested period.
         latency_metrics: The latency metric of each workload that has one.
         candidates: For workloads without one, the busiest timers that they expose.
         day_start: The time of day at which the first scan's period began. A daily scan adds one whole day from there.
-        incidents: The incidents on the nodes that were read, in time order.
+        incidents: The incidents, in time order.
         inventory: What the server's series cannot show.
         unmatched_families: The latency metrics whose series could not be assigned to pods.
         node_memory: The memory of each node in bytes, if the API lists it.
         is_preliminary: Whether the older days of the period have yet to be read.
-        other_windows: With `workload`, the recent windows of the nodes on which it did not run.
-        other_calls: The calls of the whole cluster in the same time.
     """
 
     store: Store
@@ -98,40 +79,16 @@ class ScanHistory:
     read_throttling: ReadThrottling
     read_held_peak: ReadHeldPeak
     read_allocatable: Callable[[Period], Mapping[str, float]]
-    workload: str | None = None
+    match: str
+    series_counts: dict[int, int]
     latency_metrics: Mapping[str, str] = field(default_factory=dict)
     candidates: Mapping[str, list[str]] = field(default_factory=dict)
     day_start: timedelta = timedelta(0)
     incidents: Sequence[Incident] = ()
     inventory: Inventory | None = None
     unmatched_families: Sequence[str] = ()
-    node_memory: Mapping[str, float | None] = field(default_factory=dict)
+    node_memory: dict[str, float | None] = field(default_factory=dict)
     is_preliminary: bool = False
-    other_windows: pa.Table | None = None
-    other_calls: pa.Table | None = None
-
-    def read_windows(self, period: Period) -> pa.Table:
-        """Return the stored rows of `pipeline.schemas.WINDOWS` in a period, and the `other_windows`."""
-        windows = window_queries.read_windows(self.store, self.cluster, period)
-        if self.other_windows is None:
-            return windows
-        return pa.concat_tables([windows, self.other_windows]).unify_dictionaries()
-
-    def select_complete(self, windows: pa.Table) -> pa.Table:
-        """Leave out the time in which only some replicas of a workload were read. It distorts the usual level."""
-        if not self.other_windows:
-            return windows
-        partly_read = self.other_windows["workload"].cast(pa.string()).unique()
-        is_complete = ~pc.field("workload").isin(partly_read) | (pc.field("workload") == self.workload)
-        return windows.filter(is_complete | (pc.field("time") >= pc.min(self.other_windows["time"])))
-
-    def read_calls(self) -> pa.Table:
-        """Return the rows of `pipeline.schemas.CALLS`. With `workload`, other callers have only the recent ones."""
-        calls = self.store.read(lambda con: stored.read_calls(con, self.cluster))
-        if not self.other_calls:
-            return calls
-        is_earlier = pc.field("time") < pc.min(self.other_calls["time"])
-        return pa.concat_tables([calls.filter(is_earlier & (pc.field("caller") == self.workload)), self.other_calls])
 
 
 @contextmanager
@@ -166,17 +123,17 @@ def open_history(
     for text in options.ignore_warnings:
         notes.append(f'Responses with the warning "{text}" were accepted as complete.')
     server = (client.url, options.username, sorted(headers.items()), *options.ignore_warnings)
+    # A question about an earlier range must not displace the recent windows.
+    period_kind = "range" if options.workload and options.since else bisect(_CACHE_LENGTHS_DAYS, options.days)
 
     def read(queries: QueryOptions) -> ScanHistory:
-        identity = (CACHE_VERSION, *server, queries, options.workload, bisect(_CACHE_LENGTHS_DAYS, options.days))
+        identity = (CACHE_VERSION, *server, queries, period_kind)
         key = hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
         directory = locks.enter_context(lock_cache(options.cache_directory or default_cache_directory(), key))
-        workload = None
+        discard_scan(directory)
         survey_period = lru_cache(partial(survey_server, client, options=queries, hosts=view.hosts))
+        cache = Cache(directory, client, survey_period, queries, now)
         try:
-            if options.workload is not None:
-                workload, queries = _locate(client, options.workload, survey_period(since, until), queries, view)
-            cache = Cache(directory, client, survey_period, queries, now)
             grids = cache.plan(since, until)
         except SourceError as error:
             if error.reason == "bad_query" and (queries.match or queries.families):
@@ -194,8 +151,7 @@ def open_history(
             grids = []
             notes.append(f"With --cached, only {format_duration(last - first)} of the period could be analysed.")
             announce(notes[-1])
-        if workload is None:
-            _announce_size([survey for _, survey in grids], announce)
+        _announce_size([survey for _, survey in grids], announce)
 
         def preview_newest() -> None:
             if preview is not None:
@@ -208,37 +164,11 @@ def open_history(
         all_notes = [*history.notes, *notes, *sorted(cache.state.search_notes - cache.state.notes)]
         if not view.objects.pods and any(victim.disruptions for each in incidents for victim in each.victims):
             all_notes.append("The pods' statuses could not be read, so it is less certain why pods ended.")
-        return replace(history, workload=workload, incidents=incidents, notes=tuple(all_notes))
+        return replace(history, incidents=incidents, notes=tuple(all_notes))
 
     with closing(client), ExitStack() as locks:
         view = read_cluster(options, now)
         yield read_own_cluster(read, queries)
-
-
-def add_other_nodes(history: ScanHistory, options: ScanOptions, progress: Progress) -> ScanHistory:
-    """Add the rest of the cluster to the history of one workload, for the range in question and the hours before it.
-
-    Only other workloads show whether a callee or a backend was slow. If they cannot be read, a note says so.
-    """
-    length = history.until - (options.since or history.since) + _CONTEXT
-    days = min(length, history.until - history.since, _MAX_CONTEXT) / timedelta(days=1)
-    query = "SELECT DISTINCT node FROM windows"
-    nodes = {node for (node,) in history.store.read(lambda con: con.execute(query).fetchall())}
-    try:
-        with open_history(replace(options, workload=None, days=days), progress) as cluster:
-            windows = cluster.read_windows(Period(cluster.since, cluster.until))
-            calls = cluster.read_calls()
-    except ColocationError as error:
-        note = f"Only the nodes of this workload were read ({error}), so a slow callee may be missed."
-        return replace(history, notes=(*history.notes, note))
-    incidents = [*history.incidents, *(each for each in cluster.incidents if each.node not in nodes)]
-    return replace(
-        history,
-        other_windows=windows.filter(~pc.field("node").isin(pa.array(nodes, pa.string()))),
-        other_calls=calls,
-        incidents=sorted(incidents, key=lambda incident: (incident.start, incident.node)),
-        latency_metrics={**cluster.latency_metrics, **history.latency_metrics},
-    )
 
 
 def _announce_size(surveys: Sequence[Survey], announce: Callable[[str], None]) -> None:
@@ -249,34 +179,6 @@ def _announce_size(surveys: Sequence[Survey], announce: Callable[[str], None]) -
             f" {max(survey.peak_pods for survey in surveys):,} pods. With the analysis, this can take"
             f" {math.ceil(pod_days / _POD_DAYS_PER_MINUTE)} minutes or more; --days shortens it."
         )
-
-
-def _locate(
-    source: MetricsSource, name: str, survey: Survey, queries: QueryOptions, view: ClusterView
-) -> tuple[str, QueryOptions]:
-    """Return a workload's full name and the options that select its nodes. Raises `BadInput` if it is unknown."""
-    grid = Grid.within(survey.since, survey.until, 60)
-    wanted = WorkloadName.parse(name.lower())
-    known = KnownCluster(view.objects, guesses_functions=True)
-    located = locate_workloads(source, grid, survey, queries, known, wanted.namespace)
-    matches = [key for key in sorted(located) if str(wanted) in (key, WorkloadName.parse(key).without_kind)]
-    if not matches:  # The pods of a function are not in the namespace with which its name begins.
-        for namespace in DEFAULT_NAMESPACES:
-            action_pods = locate_workloads(source, grid, survey, queries, known, namespace)
-            functions = [key for key in sorted(action_pods) if is_function(key) and is_same_in_pod_names(key, name)]
-            located |= {key: action_pods[key] for key in functions}
-            matches += [name] if name in functions else functions
-    if len(matches) == 1:
-        return matches[0], located[matches[0]]
-    if matches:
-        raise BadInput(f"--workload: {name} is ambiguous; use one of {', '.join(matches)}")
-    owner = guess_workload(wanted.namespace, wanted.name).key
-    if owner in located:
-        raise BadInput(f"--workload: {name} does not name a workload; did you mean {owner}?")
-    recent = Grid.within(max(survey.since, survey.until - 3600), survey.until, 60)
-    keys = located or locate_workloads(source, recent, survey, queries, known, "")
-    advice = suggest_workloads(str(wanted), keys) if keys else "Prometheus has no pods then, so choose a later range"
-    raise BadInput(f"--workload: no pod of {name} ran in this period; {advice}")
 
 
 def _describe(
@@ -328,6 +230,8 @@ def _describe(
         partial(read_throttling, client, queries.match),
         partial(memory_peaks.read_held_peak, client, queries.match),
         read_allocatable,
+        match=queries.match,
+        series_counts=cache.state.series_counts,
         latency_metrics=metrics,
         candidates=candidates,
         day_start=timedelta(seconds=cache.state.day_start_s),

@@ -3,10 +3,7 @@
 import re
 from collections.abc import Iterator, Sequence
 
-from colocation_advisor.scanner.cache import (
-    CacheState,
-    CacheSummary,
-)
+from colocation_advisor.scanner.cache import CacheState, CacheSummary
 from colocation_advisor.scanner.connection import ClusterView
 from pipeline.collectors.windows import survey as surveys
 from pipeline.collectors.windows.counters import to_datetime
@@ -49,12 +46,10 @@ def list_notes(
             " Small or"
             " rare slowdowns may be missed."
         )
-    if len(summary.nodes) == 1 and state.nodes:
-        yield "The workload ran on one node, so no replica elsewhere serves as a comparison."
-    elif len(summary.nodes) == 1:
+    if len(summary.nodes) == 1:
         yield "All pods ran on one node, so no replica elsewhere serves as a comparison, and no pod can be moved."
     scheduled = {pod.node for pod in view.objects.pods.values()} | state.nodes_without_usage
-    if not state.nodes and (unseen := sorted(scheduled - summary.nodes)):
+    if unseen := sorted(scheduled - summary.nodes):
         yield (
             f"Prometheus has no usage of pods on the node {join_names(unseen, 5)} in this period, so these pods were"
             " not analysed."

@@ -42,7 +42,7 @@ class ScanOptions:
         match: Label matchers that select one cluster's series.
         latency_metrics: The user's own histograms or summaries, each a name with optional matchers.
         monitoring_namespaces: Further namespaces whose Prometheus and collectors are trusted.
-        workload: ``namespace/name`` or ``namespace/kind/name``. Other nodes are read only for some hours.
+        workload: ``namespace/name`` or ``namespace/kind/name``. The result then says why it was slow.
         baseline: The JSON output of an earlier scan, whose findings are checked.
         charts: Helm charts as ``RELEASE=PATH``.
         values: Their values files as ``RELEASE=FILE``, or ``FILE`` if there is one chart.

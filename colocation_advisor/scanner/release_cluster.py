@@ -2,22 +2,29 @@
 
 from collections.abc import Callable
 from dataclasses import replace
-from datetime import datetime
+from datetime import datetime, timedelta
+from typing import Final
 
 import pyarrow as pa
 
 from colocation_advisor.manifest_evaluation import KnownCluster
-from colocation_advisor.scanner.cache import CLUSTER
+from colocation_advisor.scanner.cache_directory import CLUSTER
 from colocation_advisor.scanner.connection import read_cluster
+from colocation_advisor.scanner.kept_scan import KeptScan, ScanRecord, use_kept_scan
 from colocation_advisor.scanner.options import ScanOptions, validate_options
 from colocation_advisor.scanner.result import ScanResult
 from featurestore.problems.published import encode_plan
 from featurestore.snapshot import TABLES, empty_snapshot
+from featurestore.store.window_queries import read_windows
 from featurestore.store.workload_peaks import measure_peaks
 from pipeline.collectors.cluster_state import read_release_state
 from pipeline.errors import BadInput, ColocationError
 from pipeline.objects.cluster_state import ClusterState
+from pipeline.records import Period
 from rules.outlook.cluster import refresh_snapshot
+
+#: A release is checked against a kept scan whose period ended less than this long ago.
+_MAX_AGE: Final = timedelta(hours=1)
 
 
 def scan_cluster(options: ScanOptions, now: datetime, scan: Callable[[ScanOptions], ScanResult]) -> KnownCluster:
@@ -42,6 +49,22 @@ def scan_cluster(options: ScanOptions, now: datetime, scan: Callable[[ScanOption
     }
     tables = {name: table.select(TABLES[name].names).cast(TABLES[name]) for name, table in tables.items()}
     return KnownCluster(CLUSTER, replace(snapshot, tables={**snapshot.tables, **tables}), state)
+
+
+def read_recent_scan(options: ScanOptions, now: datetime, announce: Callable[[str], None]) -> ScanResult | None:
+    """Return the findings and the windows of a recent scan that covers `options.days`, or None if none is kept."""
+    needed = Period(now - timedelta(days=options.days), now)
+
+    def is_recent(record: ScanRecord) -> bool:
+        return now - record.until < _MAX_AGE
+
+    def read(kept: KeptScan) -> ScanResult:
+        findings = kept.read_findings()
+        result = ScanResult(findings, findings.source, windows=read_windows(kept.store, CLUSTER, needed))
+        announce(kept.describe_age(now))
+        return result
+
+    return use_kept_scan(options, needed, is_recent, read)
 
 
 def _read_state(options: ScanOptions, now: datetime) -> ClusterState:

@@ -35,6 +35,8 @@ Summary = TypeVar("Summary")
 Source = Literal["activations", "windows"]
 
 SUFFIX: Final = ".slice"
+#: The estimators, and all that the layers let them import.
+_ESTIMATOR_PACKAGES: Final = ("featurestore", "pipeline")
 #: MessagePack extension types. Only the lower triangle of a symmetric matrix is stored.
 _ARRAY, _SYMMETRIC, _TABLE, _FRAME = range(4)
 
@@ -69,10 +71,10 @@ class Slice:
 
 
 @cache
-def digest_code(root: Path = Path(__file__).parents[2]) -> str:
-    """Return a digest of the estimators' source code, including all modules that the layers let them import."""
+def digest_code(root: Path = Path(__file__).parents[2], packages: tuple[str, ...] = _ESTIMATOR_PACKAGES) -> str:
+    """Return a digest of the source code of some packages."""
     digest = hashlib.blake2b(digest_size=16)
-    for package in ("featurestore", "pipeline"):
+    for package in packages:
         for path in sorted((root / package).rglob("*.py")):
             digest.update(path.read_bytes())
     return digest.hexdigest()

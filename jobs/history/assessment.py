@@ -83,7 +83,6 @@ class AssessmentOptions:
         read_allocatable: Reads each node's allocatable memory at the end of a period. Risks need it.
         is_reported: Selects the victims that are reported, if not all are. The plan still protects the others.
             The workloads that a reported victim waited for are reported too.
-        planned_for: The only workload whose problems need a plan, or "".
         baseline: The findings of an earlier scan, each of which gets an outcome.
         previous: The service's last findings, which remember the changes that the windows no longer show.
         own_runs: When each scheduled job of the service ran.
@@ -104,7 +103,6 @@ class AssessmentOptions:
     read_held_peak: ReadHeldPeak = lambda pod, period: None
     read_allocatable: Callable[[Period], Mapping[str, float]] = lambda period: {}
     is_reported: Callable[[str], bool] | None = None
-    planned_for: str = ""
     baseline: Findings | None = None
     previous: Findings | None = None
     own_runs: Mapping[str, Sequence[Period]] | None = None
@@ -344,7 +342,6 @@ def _plan_services(
         unreported,
         history.memory_peaks,
         load=load,
-        planned_for=options.planned_for,
         for_teams=options.for_teams,
         function_teams=options.function_teams,
         charts=options.charts,

@@ -164,6 +164,14 @@ def resolve_context(kubeconfig: Path | None, context: str | None) -> KubeContext
     return KubeContext(context, tuple(absolute))
 
 
+def list_login_files(kubeconfig: Path | None) -> list[Path]:
+    """Return the files from which `load_configuration` takes the cluster and the user. They need not exist."""
+    paths = _find_paths(kubeconfig)
+    if _is_in_cluster(paths):
+        return [_SERVICE_ACCOUNT_TOKEN]
+    return [_expand_user(path).absolute() for path in (paths or _DEFAULT_PATH).split(os.pathsep) if path]
+
+
 def _merge_files(paths: str) -> Any:
     """Take the current context from the first file that has one, like kubectl. The official merger takes the last."""
     merger = KubeConfigMerger(paths)  # type: ignore[no-untyped-call]

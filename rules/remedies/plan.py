@@ -58,7 +58,6 @@ def add_plan(
     memory_peaks: Mapping[str, float] | None = None,
     *,
     load: ClusterLoad | None = None,
-    planned_for: str = "",
     for_teams: bool = False,
     function_teams: Mapping[str, str] | None = None,
     charts: Mapping[str, ValuesFinder] | None = None,
@@ -69,7 +68,6 @@ def add_plan(
     """Add the plan to the findings. Without the `cluster`, nothing can be checked, so the plan has no commands.
 
     The `unreported` findings, which a filter has left out, get no action. Their victims are still protected.
-    Neither do the problems of others, if the plan is made only for one victim, `planned_for`.
     See `PlanState` for the mappings and the `load`. With `for_teams`, each harmed namespace gets its own plan.
     That is the service, whose problems keep their fixes from the `previous` result while these are safe and enough.
     Unless it `checks_all`, it repeats the fixes of the problems that are unchanged without planning for them.
@@ -86,9 +84,6 @@ def add_plan(
 
     state = replace(build_state(findings, cluster, memory_peaks), own_runs=own_runs or {})
     state = replace(state, function_teams=function_teams or {})
-    if planned_for:
-        wanted = {finding.problem_id for finding in findings.all_causes if finding.victim == planned_for}
-        state = replace(state, unresolved=[finding for finding in state.unresolved if finding.problem_id in wanted])
     if unreported:
         state = replace(state, findings=_merge(findings, unreported))
     usage = [_with_current_settings(state, each) for each in findings.cpu_usage]

@@ -60,7 +60,7 @@ class ClusterSeries:
         self.history = PodHistory(source, grid, survey, options, known)
         self.locations = defaultdict[str, list[PodLocation]](list)
         for location in locate_pods(source, grid, survey, options, self.history):
-            if location.node and (location.node in options.nodes or not options.nodes):
+            if location.node:
                 self.locations[location.node].append(location)
         self._by_node = join_labels(("exported_node", *options.node_labels, *ORIGIN_LABELS))
         self._hosts = self._map_hosts(known)

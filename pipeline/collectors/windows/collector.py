@@ -38,7 +38,7 @@ from pipeline.collectors.windows.survey import QueryOptions, Survey, skip_if_ref
 from pipeline.collectors.workloads import PodName, workload_row
 from pipeline.inventory import EXPORTERS, SeenMetrics
 from pipeline.objects.workloads import is_valid_name
-from pipeline.promql import Counter, build_selector, join_labels, join_matchers, match_any
+from pipeline.promql import Counter, build_selector, join_labels, join_matchers
 from pipeline.records import Batch, Labels, LatencySource, NodeFacts
 from pipeline.schemas import CALLS, TIME, WINDOW_MEASUREMENTS, WINDOWS, WORKLOADS
 from pipeline.source_interfaces import MetricsSource
@@ -159,10 +159,10 @@ class PodLocation(NamedTuple):
 
 
 def locate_pods(
-    source: MetricsSource, grid: Grid, survey: Survey, options: QueryOptions, history: PodHistory, namespace: str = ""
+    source: MetricsSource, grid: Grid, survey: Survey, options: QueryOptions, history: PodHistory
 ) -> Iterator[PodLocation]:
-    """Find the pods that have usage, in one namespace or in all. Raises `SourceError` if a query fails."""
-    cpu = metrics.select_pod_cpu(survey.cpu_metric, join_matchers(options.match, options.node_match), namespace)
+    """Find the pods that have usage. Raises `SourceError` if a query fails."""
+    cpu = metrics.select_pod_cpu(survey.cpu_metric, options.match)
     by = (*ORIGIN_LABELS, *options.node_labels) if survey.cpu_metric == metrics.CPU else kubeletstats.LABELS
     promql = f"count by ({join_labels(by)}) (last_over_time({cpu}[300s]))"
     result = source(promql, to_datetime(grid.start), to_datetime(grid.end + 300), timedelta(seconds=300))
@@ -177,30 +177,6 @@ def locate_pods(
         node = history.find_node_by_address(pod, host, to_datetime(grid.end)) if label == "instance" else host
         node = node or names.get(host) or history.find_node(pod)
         yield PodLocation(pod, node, label, host, series.labels.get("instance", ""), series.times)
-
-
-def locate_workloads(
-    source: MetricsSource, grid: Grid, survey: Survey, options: QueryOptions, known: KnownCluster, namespace: str
-) -> dict[str, QueryOptions]:
-    """Find the workloads of a namespace, or of all if it is empty. Raises `SourceError` if a query fails.
-
-    Returns:
-        For each workload, `options` limited to the nodes on which it ran.
-    """
-    nodes = defaultdict[str, set[str]](set)
-    hosts = defaultdict[str, set[tuple[str, str]]](set)
-    for part in survey.split_for_queries(grid):
-        history = PodHistory(source, part, survey, options, known)
-        for location in locate_pods(source, part, survey, options, history, namespace):
-            workload = history.find_workload(location.pod)
-            nodes[workload] |= {location.node, *history.read_moves(location.pod)} - {""}
-            hosts[workload].add((location.label, location.host))
-    located = {}
-    for workload, pairs in hosts.items():
-        labels, values = map(set, zip(*pairs, strict=True))
-        match = match_any(labels.pop(), values) if len(labels) == 1 and len(values) <= 100 else ""
-        located[workload] = replace(options, nodes=tuple(sorted(nodes[workload])), node_match=match)
-    return located
 
 
 def _collect_part(
@@ -225,17 +201,13 @@ def _collect_part(
     if survey.has_pressure:  # Only the attribution of waiting needs the work outside pods.
         node_usage["node_busy_ratio"] = _subtract_idle(read_mode("idle"), read_mode("iowait"))
     windows = _build_table(grid, usage, latency, history, history.read_nodes(hosts), node_usage)
-    # The calls add the pods of the nodes that are not read.
+    # The calls can add pods that have no usage.
     workloads = dict(history.workloads)
     guessed = frozenset(history.guessed)
     sources = reader.sources
     calls = CALLS.empty_table()
     if survey.calls:
-        running = set(usage)
-        if options.nodes:
-            everywhere = replace(genuine, node_match="")
-            running.update(location.pod for location in locate_pods(source, grid, survey, everywhere, history))
-        call_reader = CallReader(source, grid, options, history, running, known.objects)
+        call_reader = CallReader(source, grid, options, history, set(usage), known.objects)
         calls = call_reader.read(survey)
         sources = sources | _select_callers_sources(call_reader.sources, windows, latency_sources)
     at = to_datetime(grid.end)
@@ -324,11 +296,10 @@ def _read_usage(
         for name, present in ({node: np.ones(len(values), bool)} if node else history.read_moves(pod)).items():
             hosts[strip_port(instance)].add(name)
             hosts[name].add(name)
-            if name in options.nodes or not options.nodes:
-                columns = usage.setdefault(pod, {}).setdefault(name, {})
-                here = values if node else np.where(present, values, np.nan)
-                first = columns.get(column)
-                columns[column] = here if first is None else np.where(np.isnan(first), here, first)
+            columns = usage.setdefault(pod, {}).setdefault(name, {})
+            here = values if node else np.where(present, values, np.nan)
+            first = columns.get(column)
+            columns[column] = here if first is None else np.where(np.isnan(first), here, first)
     return usage, {host: nodes.pop() for host, nodes in hosts.items() if len(nodes) == 1}
 
 
@@ -426,7 +397,7 @@ def _read_level(
     definition = _USAGE_COLUMNS[column]
     [pod_level] = set(metrics.order_cgroups(names[0], prefers_pod=False)) - {metrics.CONTAINERS}
     level = pod_level if per_pod else metrics.CONTAINERS
-    matchers = (options.match, options.node_match, metrics.FROM_KUBELET, level, definition.matchers)
+    matchers = (options.match, metrics.FROM_KUBELET, level, definition.matchers)
     selectors = [build_selector(name, *matchers) for name in names]
     pod = (*ORIGIN_LABELS, *options.node_labels, *(["cpu"] if column == "cpu_cores" else []))
     # The maximum counts a container once if it was restarted or is scraped twice, and ignores the idle sandbox.

@@ -160,8 +160,7 @@ class QueryOptions:
         replica_labels: Labels that differ between replicas of the server.
         queries: The user's replacements for usage queries, keyed like ``pod.cpu_cores``. An empty one is not sent.
         monitoring_namespaces: Further namespaces whose pods may report on others. See `provenance`.
-        nodes: If not empty, only the pods on these nodes are read.
-        node_match: A matcher for cAdvisor's series of these nodes, if one is known.
+        nodes: If not empty, only the latency of the pods on these nodes is read.
         selection: The part of `match` that `read_own_cluster` has added.
     """
 
@@ -172,7 +171,6 @@ class QueryOptions:
     queries: Mapping[str, str] = field(default_factory=dict)
     monitoring_namespaces: tuple[str, ...] = ()
     nodes: tuple[str, ...] = ()
-    node_match: str = ""
     selection: ClusterSelection | None = None
 
     def select(self, cluster: ClusterSelection) -> "QueryOptions":
@@ -542,11 +540,10 @@ def count_series(source: MetricsSource, since: float, until: float, options: Que
     return dict(counts)
 
 
-def select_pod_cpu(cpu_metric: str, match: str, namespace: str = "") -> str:
-    """Return a selector for one of `CPU_METRICS`, for the pods of one namespace or of all."""
-    namespace_label, pod_label = _name_pod_labels(cpu_metric)
-    in_namespace = match_any(namespace_label, [namespace]) if namespace else ""
-    return build_selector(cpu_metric, match, f'{pod_label}!=""', in_namespace)
+def select_pod_cpu(cpu_metric: str, match: str) -> str:
+    """Return a selector for the pods' series of one of `CPU_METRICS`."""
+    _, pod_label = _name_pod_labels(cpu_metric)
+    return build_selector(cpu_metric, match, f'{pod_label}!=""')
 
 
 def _name_pod_labels(cpu_metric: str) -> tuple[str, str]:

@@ -161,6 +161,23 @@ def test_explains_why_one_service_was_slow(scan: Scan) -> None:
     assert scan("complete", "--since", END.isoformat()).code == 2
 
 
+def test_a_question_after_a_scan_gives_the_same_answer_without_an_analysis(
+    scan: Scan, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    since = (END - timedelta(minutes=30)).isoformat()
+    question = ("--workload", "shop/web", "--since", since)
+    analysed = scan_json(scan, "complete", *question, "--cache-dir", "other")
+    scan_json(scan, "complete")
+    monkeypatch.setattr("colocation_advisor.scanner.analysis.run_scan", None)
+    kept = scan_json(scan, "complete", *question, "--cache-dir", "cache/colocate/scan")
+    assert (kept["breakdown"]["main_cause"], kept["problems"][0]["culprits"]) == ("neighbours", [HOG])
+    assert kept["breakdown"]["summary"] == analysed["breakdown"]["summary"]
+    assert (kept["plan"], kept["neighbours"]) == (analysed["plan"], analysed["neighbours"])
+    result = scan("complete", *question, "--html", "answer.html")
+    assert "always analyses again" in " ".join(result.out.split())
+    assert "batch/hog" in Path("answer.html").read_text()
+
+
 def test_writes_the_report_and_explains_missing_patches(scan: Scan, tmp_path: Path) -> None:
     result = scan("complete", "--html", "report.html", "--patches", "patches")
     assert result.code == 0

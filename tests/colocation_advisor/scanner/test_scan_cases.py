@@ -26,7 +26,6 @@ from colocation_advisor.report.terminal import render_details
 from colocation_advisor.scanner import history as scan_history
 from colocation_advisor.scanner.analysis import run_scan
 from colocation_advisor.scanner.connection import ClusterView
-from colocation_advisor.scanner.history import open_history
 from colocation_advisor.scanner.options import ScanOptions
 from colocation_advisor.scanner.result import ScanResult
 from featurestore.records.findings import Findings
@@ -415,7 +414,6 @@ def test_buckets_reveal_the_unit_of_each_workload(scan: Scan) -> None:
     assert list(totals["latency_sum_s"] / totals["requests"]) == pytest.approx([0.04] * 3)
     notes = " ".join(scan("units", workload="shop/a").findings.notes)
     assert "milliseconds were assumed" in notes
-    assert "no pod can be moved" not in notes
 
 
 def test_a_tenant_can_neither_invent_nor_hide_a_finding(scan: Scan) -> None:
@@ -484,15 +482,11 @@ def test_a_refused_query_costs_only_its_metric(prometheus: str, scan: Scan) -> N
         assert sum(words in note for note in (findings.coverage.next_step, *findings.notes)) == 1
 
 
-def test_reads_only_the_nodes_of_one_workload(options: dict[str, Any]) -> None:
-    def read(workload: str) -> tuple[str | None, list[tuple[str]]]:
-        with open_history(
-            ScanOptions(**options, match='case="plain"', workload=workload), lambda *_: None
-        ) as history:
-            query = "SELECT DISTINCT node FROM windows WHERE requests > 0 ORDER BY 1"
-            return history.workload, history.store.read(lambda con: con.execute(query).fetchall())
+def test_finds_the_workload_of_a_question(scan: Scan, options: dict[str, Any]) -> None:
+    def read(workload: str) -> str:
+        return scan("plain", workload=workload).findings.workload
 
-    assert read("batch/encoder") == (ENCODER, [("n1",), ("n2",)])
+    assert read("batch/encoder") == ENCODER
     [directory] = options["cache_directory"].iterdir()
     (directory / "history.duckdb.tmp").mkdir()
     read("batch/encoder")

@@ -218,9 +218,8 @@ EXPECTED = {
 @needs_prometheus
 def test_counts_each_genuine_call_once(client: PrometheusClient) -> None:
     survey = survey_server(client, START, END, QueryOptions())
-    one_node = QueryOptions(nodes=("n1",), node_match='node="n1"')
-    for seconds, options in ((30, QueryOptions()), (120, one_node)):
-        parts = list(collect_windows(client, Grid(START, END, seconds), survey, options, KnownCluster(), {}))
+    for seconds in (30, 120):
+        parts = list(collect_windows(client, Grid(START, END, seconds), survey, QueryOptions(), KnownCluster(), {}))
         assert _summarise(parts) == EXPECTED
         assert any("very many addresses" in note for note in parts[0].notes)
 
