@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from colocation_advisor.scanner.baseline import check_baseline, read_baseline
 from colocation_advisor.scanner.cache import Progress
@@ -106,6 +107,7 @@ def _prepare_keeping(history: ScanHistory, result: ScanResult) -> KeptScan:
     assert findings.since and findings.until
     record = ScanRecord(
         period=Period(findings.since, findings.until),
+        since=pc.min(result.windows["time"]).as_py(),
         until=history.until,
         window_s=history.window_s,
         windows=history.windows,
@@ -156,8 +158,6 @@ def _analyze(
     incidents = select_period(history.incidents, options.since) if options.since else history.incidents
     if options.workload is None:
         show_incidents(select_victims(incidents, is_reported))
-    if len(select_victims(history.incidents, is_reported)) > len(select_victims(incidents, is_reported)):
-        notes.insert(0, "The time before --since was read only for comparison, and has incidents that are not shown.")
 
     claims = list_claims(history.incidents, period)
     plan = _plan_slices(history)

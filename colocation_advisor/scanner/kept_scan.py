@@ -43,9 +43,15 @@ _RECORD_SUFFIX: Final = ".record"
 
 
 class ScanRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """The `period` that the findings report, and the attributes of the scan's `ScanHistory` that are needed later."""
+    """What a scan covers. `ScanHistory` describes the other attributes.
+
+    Attributes:
+        period: The period that the findings report.
+        since: The start of the windows in which they were measured. In a large history, those are only the newest.
+    """
 
     period: Period
+    since: datetime
     until: datetime
     window_s: int
     windows: int

@@ -17,6 +17,7 @@ from featurestore.arrow_conversion import to_frame
 from featurestore.findings.node_map import read_node_map
 from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
 from featurestore.findings.ranking import suggest_workloads
+from featurestore.incidents.history.occurrences import select_victims
 from featurestore.problems import published
 from featurestore.problems.measured_range import choose_reference
 from featurestore.records.findings import Coverage, Findings
@@ -31,6 +32,9 @@ from pipeline.workload_names import WorkloadName
 
 #: A kept scan whose windows are longer than a minute answers only about a range of at least this many windows.
 _MIN_WINDOWS: Final = 10
+_EARLIER_INCIDENTS: Final = (
+    "The time before --since is used only for comparison, and has incidents that are not shown."
+)
 _NO_ACTIVATIONS: Final = (
     "A scan reads no activations, so it sees only how long the function's pods waited. With OpenWhisk's API, colocate"
     " collect would measure its durations."
@@ -62,7 +66,7 @@ def answer_from_kept_scan(options: ScanOptions) -> ScanResult | None:
     needed = Period(asked.until - timedelta(days=options.days), asked.until)
 
     def has_range(record: ScanRecord) -> bool:
-        is_inside = record.period.since <= (options.since or asked.until) and asked.until <= record.until
+        is_inside = record.since <= (options.since or asked.until) and asked.until <= record.until
         windows = (asked.until - asked.since).total_seconds() / record.window_s
         return is_inside and (record.window_s <= 60 or windows >= _MIN_WINDOWS)
 
@@ -114,6 +118,9 @@ def answer_question(kept: KeptScan, name: str, options: ScanOptions) -> ScanResu
     answer = selection.explain_workload(findings, store, workload)
     if is_function(workload) and answer.breakdown and answer.breakdown.mean_latency_s is None:
         answer = _add_note(answer, _NO_ACTIVATIONS)
+    earlier = [each for each in findings.incidents if each.last_seen < asked.since]
+    if select_victims(earlier, lambda victim: victim == workload):
+        answer = structs.replace(answer, notes=[_EARLIER_INCIDENTS, *answer.notes])
     check = answer.baseline
     if check:
         outcomes = [each for each in check.outcomes if each.victim == workload]

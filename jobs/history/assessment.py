@@ -126,7 +126,7 @@ def choose_windows(store: Store, cluster: str, now: datetime, length: timedelta)
         return newest, []
     return newest, [
         "The history is large, so the plan and the tests of changes use only the usage since"
-        f" {newest.since:%Y-%m-%d %H:%M} UTC. For harm that ended before then, scan with --workload or --until."
+        f" {newest.since:%Y-%m-%d %H:%M} UTC. For harm that ended before then, scan with --until."
     ]
 
 
