@@ -92,10 +92,10 @@ def run_scan(
             reported = replace(options, since=None, namespaces=())
         result = _analyze(history, reported, start_task, show_incidents, baseline, charts)
         if history.windows:
-            kept = _prepare_keeping(history, result)
-            keep_scan(kept, reported)
+            scan = _prepare_keeping(history, result)
+            keep_scan(scan, reported)
             if workload:
-                result = answer_question(kept, workload, options)
+                result = answer_question(scan, workload, options)
     for chart in charts.values():
         for warning in sorted(chart.warnings):
             announce(warning)

@@ -43,7 +43,7 @@ _RECORD_SUFFIX: Final = ".record"
 
 
 class ScanRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """What a scan covers. `ScanHistory` describes the other attributes.
+    """The extent of a scan. `ScanHistory` describes the other attributes.
 
     Attributes:
         period: The period that the findings report.
@@ -97,15 +97,15 @@ def build_scan_snapshot(result: ScanResult) -> Snapshot:
     return replace(snapshot, clusters=(CLUSTER,), tables=tables)
 
 
-def keep_scan(kept: KeptScan, options: ScanOptions) -> None:
+def keep_scan(scan: KeptScan, options: ScanOptions) -> None:
     """Write the result next to its store, unless the options limit or change it. A full disk does not fail a scan."""
     if options.namespaces or options.cached or options.baseline or options.charts:
         return
-    directory = kept.store.path.parent
+    directory = scan.store.path.parent
     record_file = directory / _name_record(options)
-    content = msgspec.json.encode(kept.record)
+    content = msgspec.json.encode(scan.record)
     with suppress(OSError):
-        write_snapshot(replace(kept.snapshot, version=_sign(record_file, content)), directory / _SNAPSHOT_FILE)
+        write_snapshot(replace(scan.snapshot, version=_sign(record_file, content)), directory / _SNAPSHOT_FILE)
         record_file.write_bytes(content)
 
 
@@ -137,9 +137,9 @@ def use_kept_scan(
             written[record_file] = record_file.stat().st_mtime_ns
     for record_file in sorted(written, key=written.__getitem__, reverse=True):
         with lock_cache(root, record_file.parent.name), suppress(CorruptFileError):
-            kept = _load(record_file)
-            if kept and is_suitable(kept.record) and _has_same_series(kept.record, options, needed):
-                return use(kept)
+            scan = _load(record_file)
+            if scan and is_suitable(scan.record) and _has_same_series(scan.record, options, needed):
+                return use(scan)
     return None
 
 

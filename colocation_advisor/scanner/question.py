@@ -62,17 +62,17 @@ def answer_from_kept_scan(options: ScanOptions) -> ScanResult | None:
         return None
     options = resolve_days(options)
     validate_options(options)
-    asked = _find_range(options)
-    needed = Period(asked.until - timedelta(days=options.days), asked.until)
+    time_range = _find_range(options)
+    needed = Period(time_range.until - timedelta(days=options.days), time_range.until)
 
     def has_range(record: ScanRecord) -> bool:
-        is_inside = record.since <= (options.since or asked.until) and asked.until <= record.until
-        windows = (asked.until - asked.since).total_seconds() / record.window_s
+        is_inside = record.since <= (options.since or time_range.until) and time_range.until <= record.until
+        windows = (time_range.until - time_range.since).total_seconds() / record.window_s
         return is_inside and (record.window_s <= 60 or windows >= _MIN_WINDOWS)
 
-    def answer(kept: KeptScan) -> ScanResult:
-        result = answer_question(kept, name, options)
-        return replace(result, findings=_add_note(result.findings, kept.describe_age(datetime.now(UTC))))
+    def answer(scan: KeptScan) -> ScanResult:
+        result = answer_question(scan, name, options)
+        return replace(result, findings=_add_note(result.findings, scan.describe_age(datetime.now(UTC))))
 
     return use_kept_scan(options, needed, has_range, answer)
 
@@ -97,20 +97,20 @@ def find_workload(name: str, store: Store, incidents: Sequence[Incident]) -> str
     raise BadInput(f"--workload: no pod of {name} ran in this period; {advice}")
 
 
-def answer_question(kept: KeptScan, name: str, options: ScanOptions) -> ScanResult:
+def answer_question(scan: KeptScan, name: str, options: ScanOptions) -> ScanResult:
     """Explain a workload in the range of the options. Raises `BadInput` if the name is unknown."""
-    record = kept.record
-    snapshot = kept.snapshot
-    store = kept.store
-    findings = kept.read_findings()
+    record = scan.record
+    snapshot = scan.snapshot
+    store = scan.store
+    findings = scan.read_findings()
     workload = find_workload(name, store, findings.incidents)
-    asked = _find_range(options)
+    time_range = _find_range(options)
     selection = Selection(
         snapshot=snapshot,
         cluster=CLUSTER,
         namespace=None,
         is_restricted=False,
-        time_range=asked,
+        time_range=time_range,
         period=record.period,
         data_end=record.period.until,
         trained=record.until,
@@ -118,7 +118,7 @@ def answer_question(kept: KeptScan, name: str, options: ScanOptions) -> ScanResu
     answer = selection.explain_workload(findings, store, workload)
     if is_function(workload) and answer.breakdown and answer.breakdown.mean_latency_s is None:
         answer = _add_note(answer, _NO_ACTIVATIONS)
-    earlier = [each for each in findings.incidents if each.last_seen < asked.since]
+    earlier = [each for each in findings.incidents if each.last_seen < time_range.since]
     if select_victims(earlier, lambda victim: victim == workload):
         answer = structs.replace(answer, notes=[_EARLIER_INCIDENTS, *answer.notes])
     check = answer.baseline
@@ -128,7 +128,7 @@ def answer_question(kept: KeptScan, name: str, options: ScanOptions) -> ScanResu
         check = structs.replace(check, outcomes=outcomes, new_findings=new)
     answer = structs.replace(
         answer,
-        until=min(asked.until, record.period.until) if asked.since < record.until else asked.until,
+        until=min(time_range.until, record.period.until) if time_range.since < record.until else time_range.until,
         plan_as_of=record.until if answer.is_past else None,
         workloads=1,
         assessed=1 - len(answer.not_assessed),

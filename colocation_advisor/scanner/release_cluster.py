@@ -58,10 +58,10 @@ def read_recent_scan(options: ScanOptions, now: datetime, announce: Callable[[st
     def is_recent(record: ScanRecord) -> bool:
         return now - record.until < _MAX_AGE
 
-    def read(kept: KeptScan) -> ScanResult:
-        findings = kept.read_findings()
-        result = ScanResult(findings, findings.source, windows=read_windows(kept.store, CLUSTER, needed))
-        announce(kept.describe_age(now))
+    def read(scan: KeptScan) -> ScanResult:
+        findings = scan.read_findings()
+        result = ScanResult(findings, findings.source, windows=read_windows(scan.store, CLUSTER, needed))
+        announce(scan.describe_age(now))
         return result
 
     return use_kept_scan(options, needed, is_recent, read)

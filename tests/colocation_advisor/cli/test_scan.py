@@ -169,10 +169,10 @@ def test_a_question_after_a_scan_gives_the_same_answer_without_an_analysis(
     analysed = scan_json(scan, "complete", *question, "--cache-dir", "other")
     scan_json(scan, "complete")
     monkeypatch.setattr("colocation_advisor.scanner.analysis.run_scan", None)
-    kept = scan_json(scan, "complete", *question, "--cache-dir", "cache/colocate/scan")
-    assert (kept["breakdown"]["main_cause"], kept["problems"][0]["culprits"]) == ("neighbours", [HOG])
-    assert kept["breakdown"]["summary"] == analysed["breakdown"]["summary"]
-    assert (kept["plan"], kept["neighbours"]) == (analysed["plan"], analysed["neighbours"])
+    reused = scan_json(scan, "complete", *question, "--cache-dir", "cache/colocate/scan")
+    assert (reused["breakdown"]["main_cause"], reused["problems"][0]["culprits"]) == ("neighbours", [HOG])
+    assert reused["breakdown"]["summary"] == analysed["breakdown"]["summary"]
+    assert (reused["plan"], reused["neighbours"]) == (analysed["plan"], analysed["neighbours"])
     result = scan("complete", *question, "--html", "answer.html")
     assert "always analyses again" in " ".join(result.out.split())
     assert "batch/hog" in Path("answer.html").read_text()

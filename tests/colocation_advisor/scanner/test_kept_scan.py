@@ -144,7 +144,7 @@ def test_a_damaged_scan_is_not_used(options: ScanOptions, tmp_path: Path, patter
     assert not is_answered(options)
 
 
-def test_scans_and_questions_at_once_do_not_disturb_each_other(options: ScanOptions) -> None:
+def test_concurrent_scans_and_questions_get_their_own_results(options: ScanOptions) -> None:
     question = build_question(options, until=END - 5 * MINUTE)
     alone = answer_from_kept_scan(question)
     assert alone is not None
