@@ -84,7 +84,6 @@ class AssessmentOptions:
         read_allocatable: Reads each node's allocatable memory at the end of a period. Risks need it.
         is_reported: Selects the victims that are reported, if not all are. The plan still protects the others.
             The workloads that a reported victim waited for are reported too.
-        planned_for: The only workload whose problems need a plan, or "".
         baseline: The findings of an earlier scan, each of which gets an outcome.
         previous: The service's last report.
         memory: The service's memory. By default, it is what the `baseline` or the `previous` report holds.
@@ -107,7 +106,6 @@ class AssessmentOptions:
     read_held_peak: ReadHeldPeak = lambda pod, period: None
     read_allocatable: Callable[[Period], Mapping[str, float]] = lambda period: {}
     is_reported: Callable[[str], bool] | None = None
-    planned_for: str = ""
     baseline: Findings | None = None
     previous: Findings | None = None
     memory: Memory | None = None
@@ -133,7 +131,7 @@ def choose_windows(store: Store, cluster: str, now: datetime, length: timedelta)
         return newest, []
     return newest, [
         "The history is large, so the plan and the tests of changes use only the usage since"
-        f" {newest.since:%Y-%m-%d %H:%M} UTC. For harm that ended before then, scan with --workload or --until."
+        f" {newest.since:%Y-%m-%d %H:%M} UTC. For harm that ended before then, scan with --until."
     ]
 
 
@@ -358,7 +356,6 @@ def _plan_services(
         unreported,
         history.memory_peaks,
         load=load,
-        planned_for=options.planned_for,
         for_teams=options.for_teams,
         function_teams=options.function_teams,
         charts=options.charts,
