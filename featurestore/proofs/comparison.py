@@ -56,12 +56,11 @@ class _Places(NamedTuple):
 
 
 class _Trial(NamedTuple):
-    """The steps of one side that are `tested`, and those of its `control`. The rest flag windows of the victim."""
+    """The `tested` steps of one side, the victim's windows next to the trigger, and those without it."""
 
     tested: Mask
-    control: Mask
     is_exposed: Mask
-    is_unexposed: Mask
+    is_control: Mask
 
 
 @dataclass(frozen=True)
@@ -111,9 +110,11 @@ class FixTest:
         trial = self._find_trigger(Reference(load=load), is_inside)
         first_harm = np.argmax(is_harmful)
         tested = trial.tested & (np.arange(len(is_inside)) >= first_harm)
-        if not self._culprit:  # Such a load is often present without harm, so the time before the harm is calm too.
-            trial = trial._replace(control=is_inside & ~is_harmful, is_unexposed=np.ones_like(trial.is_exposed))
         trial = trial._replace(tested=tested)
+        if not self._culprit:  # Such a load is often present without harm, and is then the better control.
+            is_spared = is_inside[self._step] & ~(is_harmful[self._step] & trial.is_exposed)
+            is_as_busy = is_spared & trial.tested[self._step]
+            trial = trial._replace(is_control=is_as_busy if is_as_busy.sum() >= MIN_WINDOWS else is_spared)
         is_exposed = trial.is_exposed & tested[self._step]
         if not is_exposed.any():
             return Reference(load=load)
@@ -298,11 +299,11 @@ class FixTest:
             is_present = is_inside & (self._load >= _AS_HIGH * before.load) & (self._load > 0)
             on_node = self._flag_nodes([self.finding.subject.node])
             is_exposed = on_node if (on_node & is_inside[self._step]).any() else np.ones_like(on_node)
-            return _Trial(is_present, np.zeros_like(is_inside), is_exposed & ~self._is_confounded, ~is_exposed)
+            return _Trial(is_present, is_exposed & ~self._is_confounded, is_inside[self._step] & ~is_exposed)
         at_work = self._places.place[self._flag_at_work(before.load, is_inside, is_restrained=is_restrained)]
         is_exposed = np.isin(self._victim.read("place"), at_work) & ~self._is_confounded
         is_unexposed = (self._nearby <= UNEXPOSED * before.load) & ~is_exposed
-        return _Trial(is_inside & (self._sum(is_exposed) > 0), is_inside, is_exposed, is_unexposed)
+        return _Trial(is_inside & (self._sum(is_exposed) > 0), is_exposed, is_unexposed & is_inside[self._step])
 
     def _flag_at_work(self, load: float, is_inside: Mask, *, is_restrained: bool) -> Mask:
         """Flag the culprit's places at which it reached its earlier load, or all that it can still use."""
@@ -319,7 +320,7 @@ class FixTest:
         """Find the trigger in the steps after a change. Also return whether the two have run apart."""
         is_nowhere = np.zeros(len(self._step), bool)
         if change.kind is ChangeKind.REMOVAL:
-            return _Trial(is_after.copy(), np.zeros_like(is_after), is_nowhere, is_nowhere), True
+            return _Trial(is_after.copy(), is_nowhere, is_nowhere), True
         is_together = (
             self._sum(np.isin(self._victim.read("place"), self._places.place)) > 0 if self._culprit else None
         )
@@ -327,7 +328,7 @@ class FixTest:
         has_parted = is_together is not None and has_moved and not is_together[is_running][-1:].any()
         may_be_apart = bool(self._culprit) and (change.keeps_apart or has_parted)
         if before.load is None:  # No window shows this load, so only a separation can be tested.
-            return _Trial(is_running & may_be_apart, is_after, is_nowhere, ~is_nowhere), True
+            return _Trial(is_running & may_be_apart, is_nowhere, is_nowhere), True
         trial = self._find_trigger(before, is_after, is_restrained=change.is_restraint)
         tested = trial.tested
         if before.node_load and not (change.is_remedy or change.is_restraint or self._is_limited(before)):
@@ -428,9 +429,10 @@ class FixTest:
         is_tested = trial.tested[self._step]
         compared = is_tested & trial.is_exposed
         is_apart = not compared.any()
+        control = trial.is_control & self._is_calm
         if is_apart:
             compared = is_tested & ~self._is_confounded
-        control = trial.control[self._step] & trial.is_unexposed & self._is_calm & ~compared
+            control &= ~is_tested
         nodes = self._victim.windows["node"].filter(pa.array(compared)).unique().to_pylist()
         on_same_nodes = control & self._flag_nodes(nodes)
         if on_same_nodes.sum() >= MIN_WINDOWS:
@@ -469,7 +471,7 @@ class FixTest:
         """Measure a caller's latency in the same steps. Most of its earlier delay must have been inherited."""
         traffic = self.cluster.read_traffic(caller.victim)
         times = to_micros(traffic.windows["time"])
-        is_calm = trial.control & (self._sum(~trial.is_unexposed) == 0) & ~trial.tested
+        is_calm = (self._sum(~trial.is_control) == 0) & ~trial.tested
         control = np.isin(times, self._times[is_calm]) & (_flag_usual(traffic))
         compared = np.isin(times, self._times[trial.tested])
         level = _measure(

@@ -3,11 +3,11 @@
 from datetime import date, datetime, timedelta
 
 import pytest
-from featurestore.proofs.states import keep_unsupported
 from msgspec.structs import replace
 
 from featurestore.findings.loss_rows import cut_loss
 from featurestore.findings.ranking import Evidence, build_findings
+from featurestore.findings.status import add_status, list_unsupported
 from featurestore.problems.alerts import AlertOptions, update_alerts
 from featurestore.problems.grouping import add_problems
 from featurestore.problems.published import encode_plan
@@ -161,8 +161,10 @@ def test_a_withdrawn_finding_stays_for_90_days_if_an_alert_has_linked_to_it() ->
     kill = build_kill(0, cause=IncidentCause.NODE, culprits=[])
     [finding] = build_findings(Evidence(incidents=[kill])).all_causes
     alerts = update(1, [], finding, incidents=[kill])
-    withdrawn = keep_unsupported(Findings(findings=[SLOW], other_causes=[finding]), Findings(until=UNTIL))
-    later = keep_unsupported(replace(withdrawn, alerts=alerts), Findings(until=UNTIL + timedelta(days=89)))
+    later = Findings(findings=[SLOW], other_causes=[finding])
+    for days in (0, 89):
+        empty = Findings(until=UNTIL + timedelta(days))
+        later = add_status(empty, list_unsupported(later, empty, alerts[0].linked, {}))
     [problem] = add_problems(later).problems
     assert (problem.id, problem.state, problem.is_current) == (alerts[0].problem, "withdrawn", False)
 

@@ -19,7 +19,7 @@ from jobs.history.assessment import AssessmentOptions, assess
 from pipeline.records import Period
 from tests.support import assessments
 from tests.support.history import BEGIN
-from tests.support.plan_clusters import build_cluster
+from tests.support.plan_clusters import build_cluster, workload
 from tests.support.sample_incidents import build_kill
 
 WEB = "shop/deployment/web"
@@ -35,8 +35,8 @@ NEIGHBOUR = Findings(
 LIMIT = Findings(other_causes=[CpuLimit(victim=WEB, slowdown=1.0, periods=BURSTS)], until=END)
 
 
-def pod(workload: str, **columns: object) -> pd.DataFrame:
-    return pd.DataFrame({"minute": MINUTES, "workload": workload, "pod": workload, "node": "n1", **columns})
+def pod(name: str, **columns: object) -> pd.DataFrame:
+    return pd.DataFrame({"minute": MINUTES, "workload": name, "pod": name, "node": "n1", **columns})
 
 
 def web(slowdown: float = 1.0, load: float = 1.0, **columns: object) -> pd.DataFrame:
@@ -218,7 +218,7 @@ def test_slow_node_is_fixed_only_when_it_is_empty(slowdown: float, node: str, no
     findings = assessments.complete_findings(
         replace(before, until=END + HOUR),
         table(web(slowdown, node=node), start=END),
-        lambda: build_cluster(dict.fromkeys(nodes, "4")).state,
+        lambda: build_cluster(dict.fromkeys(nodes, "4"), workload(WEB, [node])).state,
         evidence=Evidence(period=Period(END, END + HOUR)),
         baseline=before,
     )

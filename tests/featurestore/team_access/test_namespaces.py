@@ -2,21 +2,22 @@
 
 import msgspec
 import pytest
-from featurestore.proofs.fixes import write_receipt
 
 from featurestore.findings.pair_plots import PairPlot, Series
 from featurestore.problems.published import encode_plan, read_incidents, read_plan
 from featurestore.records.finding_parts import (
     Action,
     ActionKind,
-    ChangeKind,
-    Circumstances,
     Harm,
-    KnownChange,
     WorstOccurrence,
 )
 from featurestore.records.findings import Findings, NoisyNeighbour, SlowNode
 from featurestore.records.incidents import HarmKind, Incident, IncidentConsumer, IncidentVictim
+from featurestore.records.proofs import (
+    ChangeKind,
+    KnownChange,
+    write_receipt,
+)
 from featurestore.snapshot import Snapshot
 from featurestore.team_access.namespaces import Namespace, restrict_snapshot
 from pipeline.inventory import Exporter, Inventory
@@ -42,10 +43,18 @@ def test_a_team_sees_the_blind_spots_but_no_foreign_namespace_or_cluster() -> No
 
 def view_victim(scale: int, namespace: str) -> dict[str, list]:
     """Scale the victim's traffic, latency and size, but not its relative harm."""
-    settings = {"victim_request": scale}
-    before = Circumstances(latency_s=2 * scale, settings=settings)
+    change = KnownChange(
+        kind=ChangeKind.SETTINGS,
+        target=VICTIM,
+        at=UNTIL,
+        values={"request": (0.0, scale)},
+        description=f"{scale} CPU",
+    )
+    levels = [Level(workload=VICTIM, signal=Signal.LATENCY, value=each * scale, usual=scale) for each in (2, 1.1)]
+    before = Reference(request_rate=scale, levels=levels[:1])
+    proof = Proof(change=change, verdict=FixVerdict.FIXED, reason="", before=before, reliefs=[Relief(*levels)])
     ratio = 0.03 + 0.001 / scale  # The last digits of a ratio depend on the traffic.
-    receipt = write_receipt(UNTIL, before, Circumstances(latency_s=scale), ratio, (0.0, ratio))
+    receipt = write_receipt(proof, VICTIM)
     injury = IncidentVictim(workload=VICTIM, harm=[HarmKind.LATENCY], slow_requests=scale)
     finding = NoisyNeighbour(
         rank=1,
@@ -53,12 +62,13 @@ def view_victim(scale: int, namespace: str) -> dict[str, list]:
         aggressor=WEB,
         slowdown=1.0,
         baseline_latency_s=scale,
-        settings=settings,
+        proof=proof,
+        before=before,
         receipt=receipt,
-        change=KnownChange(kind=ChangeKind.SETTINGS, at=UNTIL, description=f"{scale} CPU", settings=settings),
+        change=change,
         worst=WorstOccurrence(node="n1", culprit=IncidentConsumer(WEB, 1.0), injury=injury),
     )
-    slow_node = SlowNode(node="n1", victim=VICTIM, request_s=scale, slowdown=ratio, receipt=receipt)
+    slow_node = SlowNode(node="n1", victim=VICTIM, request_s=scale, slowdown=ratio, proof=proof, receipt=receipt)
     own_node = SlowNode(node="n1", victim=WEB, slowdown=ratio)
     action = Action(
         kind=ActionKind.SEPARATE, title="", reason="", victims=[VICTIM], findings=[1], gain_s_per_day=scale
