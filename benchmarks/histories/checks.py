@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from benchmarks.histories.cluster import HOUR, MINUTE, Key, PlantedHarm, SketchedCluster, to_time
-from benchmarks.histories.generator import HOURS, SERVICES, TENANT, History, Mechanism, build_state, play_history
+from benchmarks.histories.generator import HOURS, SERVICES, TENANT, History, build_state, play_history
 from benchmarks.histories.product import Document, Product, connect, use_api
 from tests.support.incident_nodes import drop_period
 
@@ -79,7 +79,7 @@ def observe(history: History, home: Path, *, real_prometheus: bool = False) -> t
 def add_variants(history: History, home: Path, outputs: Outputs) -> Outputs:
     """Collect the same history with a foreign tenant, and with more harm."""
     varied = {"tenant": replace(history, has_tenant=True)}
-    if any(story.mechanism is Mechanism.SLOWDOWN and not story.by_limit for story in history.stories):
+    if history.repeatable:
         varied["more harm"] = replace(history, has_more_harm=True)
     variants = dict(outputs.variants)
     for name, variant in varied.items():

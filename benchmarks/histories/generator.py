@@ -171,6 +171,17 @@ class History:
         return f"seed {self.seed}: {'; '.join(parts)}"
 
     @property
+    def repeatable(self) -> Story | None:
+        """A slowdown that can be given more harm. A restrained culprit cannot fill its node.
+
+        A lost cache triples the latency, which is just the threshold of an alert. A burst shortly before it raises the
+        latency with which its incident compares, so such a node is left out.
+        """
+        nodes = {story.node for story in self.stories if story.mechanism is Mechanism.LOST_CACHE}
+        slowdowns = [story for story in self.stories if story.mechanism is Mechanism.SLOWDOWN]
+        return next((story for story in slowdowns if not story.by_limit and story.node not in nodes), None)
+
+    @property
     def fixed(self) -> set[Key]:
         """The findings whose fix has been tested and still holds."""
         return {
@@ -285,10 +296,8 @@ def play_history(history: History) -> SketchedCluster:
                 if is_due and kind == "memory":
                     _plant_decoy(cluster, rng, story.node, steps)
                 is_busy[steps] |= is_due and kind == "compute"
-    if history.has_more_harm:
-        story = next((each for each in history.stories if each.mechanism is Mechanism.SLOWDOWN), None)
-        if story and not story.by_limit:  # A restrained culprit cannot fill the node.
-            cluster.take_cpu([story.aggressor], SERVICES, slice(581 * MINUTE, 586 * MINUTE), story.node)
+    if history.has_more_harm and (story := history.repeatable):
+        cluster.take_cpu([story.aggressor], SERVICES, slice(581 * MINUTE, 586 * MINUTE), story.node)
     if history.has_caller:
         cluster.add_caller(FRONT, WEB, "n4", cluster.added_s[WEB])
     if history.has_tenant:

@@ -38,7 +38,7 @@ from featurestore.schemas import USAGE_COLUMNS, WINDOW_MIN_EFFECT
 #: At most this share of the harm remains after a fix, and surely at most `_RELAPSE`. A fix holds up to that share.
 _FIXED: Final = 1 / 3
 _RELAPSE: Final = 1 / 2
-#: The trigger must return for this long, or for half of the time for which it did harm.
+#: A rate must return for this long, or for half of the time for which it did harm. An amount need only be reached.
 _TEST: Final = timedelta(minutes=5)
 #: The share of its earlier level that an amount, or a load without a culprit, must reach. A little less may just fit.
 _AS_HIGH: Final = 0.9
@@ -121,7 +121,7 @@ class FixTest:
         # A calm that the trigger has had before may be luck.
         pauses_s = sum_runs(self._seconds[tested], ~is_harmful[tested])
         longest_s = float(pauses_s[: np.flatnonzero(is_harmful[tested]).max(initial=0)].max(initial=0.0))
-        needed_s = max(min(_TEST.seconds, self._seconds[tested & is_harmful].sum() / 2), 2 * longest_s)
+        test_s = 0.0 if is_amount else min(_TEST.seconds, self._seconds[tested & is_harmful].sum() / 2)
         levels = [self._measure_victim(trial), *(self._measure_caller(each, trial) for each in self.callers)]
         return Reference(
             load=load,
@@ -130,7 +130,7 @@ class FixTest:
                 filter(None, self._victim.windows["node"].filter(pa.array(is_exposed)).unique().to_pylist())
             ),
             request_rate=float(self._request_rate[tested].mean()),
-            needed_s=float(needed_s),
+            needed_s=float(max(test_s, 2 * longest_s)),
             has_ended=bool(pauses_s[-1] > max(_TEST.seconds, 2 * longest_s)),
             levels=[level for level in levels if level],
         )

@@ -37,10 +37,8 @@ def check(rows: pd.DataFrame, before: Findings = BEFORE, request: float = 1.0) -
     period = Period(rows["time"].min().to_pydatetime(), rows["time"].max().to_pydatetime())
     windows = pa.Table.from_pandas(rows, preserve_index=False)
     findings = replace(before, since=period.since, until=period.until)
-    windows = pa.Table.from_pandas(windows.to_pandas().assign(cpu_request_cores=0.1))
-    return complete_findings(findings, windows, evidence=Evidence(period=period), baseline=before).baseline.outcomes[
-        0
-    ]
+    result = complete_findings(findings, windows, evidence=Evidence(period=period), baseline=before)
+    return result.baseline.outcomes[0]
 
 
 def later(slowdown: float, report_node: int = 0) -> pd.DataFrame:

@@ -15,9 +15,15 @@ from featurestore.records.findings import Findings, NoisyNeighbour, SlowNode
 from featurestore.records.incidents import HarmKind, Incident, IncidentConsumer, IncidentVictim
 from featurestore.records.proofs import (
     ChangeKind,
+    FixVerdict,
     KnownChange,
+    Level,
+    Proof,
+    Reference,
+    Relief,
     write_receipt,
 )
+from featurestore.records.verdicts import Signal
 from featurestore.snapshot import Snapshot
 from featurestore.team_access.namespaces import Namespace, restrict_snapshot
 from pipeline.inventory import Exporter, Inventory
