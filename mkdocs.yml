@@ -32,6 +32,7 @@ nav:
       - tutorial.md
       - tutorials/pipeline.md
   - concepts.md
+  - designs.md
   - How-to guides:
       - Find and fix problems:
           - how-to/scan.md
@@ -65,16 +66,15 @@ nav:
       - Extend the advisor:
           - how-to/add-a-counted-resource.md
   - Explanation:
-      - explanation/interference.md
       - explanation/function-model.md
-      - explanation/window-model.md
-      - explanation/hourly-loss.md
-      - explanation/incidents.md
-      - explanation/problems.md
-      - explanation/calls.md
       - explanation/profiles.md
       - explanation/recommendations.md
       - explanation/scheduler-model.md
+      - explanation/window-model.md
+      - explanation/incidents.md
+      - explanation/calls.md
+      - explanation/problems.md
+      - explanation/fixes.md
       - explanation/forecast.md
       - explanation/collection.md
       - explanation/scale.md
@@ -85,6 +85,7 @@ nav:
       - reference/commands.md
       - reference/python.md
       - reference/settings.md
+      - reference/thresholds.md
       - reference/http.md
       - reference/metrics.md
       - reference/accuracy.md

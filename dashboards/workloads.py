@@ -14,8 +14,9 @@ def _gauge(name: str, *labels: str) -> str:
     return merge_replicas(selector, "cluster", "workload", *labels)
 
 
-def _latency(quantile: str) -> str:
-    selector = f'colocation_function_latency_seconds{{{CLUSTER}, function{_IN_NAMESPACE}, quantile="{quantile}"}}'
+def _latency(percentile: str) -> str:
+    matchers = f'{CLUSTER}, function{_IN_NAMESPACE}, percentile="{percentile}"'
+    selector = f"colocation_function_latency_seconds{{{matchers}}}"
     return merge_replicas(selector, "cluster", "function", "node_type")
 
 
@@ -58,8 +59,8 @@ def workloads() -> Dashboard:
         table_panel(
             "Duration of functions by node type",
             "Without initialisation time.",
-            Query(_latency("0.5"), "median"),
-            Query(_latency("0.95"), "p95"),
+            Query(_latency("50"), "median"),
+            Query(_latency("95"), "p95"),
             units={"median": "s", "p95": "s"},
             empty="No activations of functions have been collected or imported.",
         ),

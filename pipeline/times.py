@@ -125,13 +125,15 @@ def parse_bounds(since: str | None, until: str | None, prefix: str = "") -> tupl
     """Parse both ends of a range. `prefix` is ``--`` for options.
 
     Raises:
-        BadInput: If a time is malformed, or the range is empty or begins in the future.
+        BadInput: If a time is malformed, or the range is empty, or begins before 1970 or in the future.
     """
     now = datetime.now(UTC)
     start = parse_time(f"{prefix}since", since, now)
     end = parse_time(f"{prefix}until", until, now)
     if end and end.timestamp() < 0:
         raise BadInput(f"{prefix}until: the range is older than the history; choose a later end")
+    if start and start.timestamp() < 0:
+        raise BadInput(f"{prefix}since: the range begins before 1970; choose a later start")
     if start and start >= now:
         raise BadInput(f"{prefix}since: the range is in the future; choose a start before {format_time(now)}")
     if start and end and start >= end:

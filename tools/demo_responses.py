@@ -20,6 +20,7 @@ def main() -> None:
     story = load_fix_story()
     _record_scans(story.before, story.after)
     _record_scans(service_scan.load_service_recording())
+    _record_scans(service_scan.load_call_recording())
     for directory in (recording.DIRECTORY, REPOSITORY / "tests/inputs/nine_functions"):
         functions = recording.load_recording(directory=directory, with_responses=False)
         with _serve_history(directory) as url:

@@ -1,7 +1,7 @@
 """The ``learn``, ``import``, ``store purge`` and ``doctor`` commands."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 from enum import StrEnum
 from functools import partial
@@ -28,6 +28,7 @@ from colocation_advisor.cli.connection_options import with_connection_options
 from colocation_advisor.cli.output import Format, render_document, render_rows
 from colocation_advisor.cli.trial import update_trials
 from jobs.runtime.json_conversion import escape_unprintable
+from jobs.runtime.text_wrapping import wrap_text
 from pipeline.errors import BadInput, PermanentError
 from pipeline.heap import collect_garbage_rarely, limit_heap_growth
 
@@ -38,9 +39,10 @@ if TYPE_CHECKING:
     from jobs.config import Settings
 
 
-#: The output columns of ``learn`` that describe only one kind of training data.
-_ACTIVATION_COLUMNS = ("activations", "training_rows", "functions", "attribution")
-_WINDOW_COLUMNS = ("windows", "workloads", "assessed")
+_CSV_COLUMNS = (
+    *("model", "snapshot", "activations", "training_rows", "functions", "pairs", "attribution", "seconds"),
+    *("windows", "workloads", "assessed", "cluster"),
+)
 
 #: Run Spark on all local cores.
 _DEFAULT_MASTER = "local[*]"
@@ -208,33 +210,26 @@ def _print_reports(outcomes: "list[TrainingReport]", output: Format) -> None:
     if output in (Format.json, Format.yaml):
         typer.echo(render_document(outcomes, output), nl=False)
         return
-    columns: tuple[str, ...] = (
-        "model",
-        "snapshot",
-        "activations",
-        "training_rows",
-        "functions",
-        "pairs",
-        "attribution",
-        "seconds",
-        *_WINDOW_COLUMNS,
-        "cluster",
-    )
-    if output is Format.table:  # hide the kind of data that no cluster has
-        has_windows = any(outcome.windows for outcome in outcomes)
-        has_activations = any(outcome.activations for outcome in outcomes)
-        hidden: tuple[str, ...] = ()
-        if not has_windows:
-            hidden = _WINDOW_COLUMNS
-        elif not has_activations:
-            hidden = _ACTIVATION_COLUMNS
-        columns = tuple(name for name in columns if name not in hidden)
-    thousands = "," if output is Format.table else ""
-    rows = ({name: _format_counts(getattr(outcome, name), thousands) for name in columns} for outcome in outcomes)
-    typer.echo(render_rows(columns, rows, output), nl=False)
+    if output is Format.csv:
+        rows = ({name: _format_counts(getattr(outcome, name)) for name in _CSV_COLUMNS} for outcome in outcomes)
+        typer.echo(render_rows(_CSV_COLUMNS, rows, output), nl=False)
+        return
     for outcome in outcomes:
-        if outcome.classifier and output is Format.table:
-            typer.echo(outcome.classifier if len(outcomes) == 1 else f"{outcome.cluster}: {outcome.classifier}")
+        typer.echo(f"Cluster {outcome.cluster}: model {outcome.model}")
+        for line in _describe_model(outcome):
+            typer.echo(wrap_text(line, "  "))
+
+
+def _describe_model(outcome: "TrainingReport") -> Iterator[str]:
+    if outcome.activations:
+        yield f"Activations: {outcome.activations:,}. Functions: {outcome.functions:,}."
+    if outcome.windows:
+        workloads = f"Workloads: {outcome.workloads:,}, of which {outcome.assessed:,} could be checked as victims."
+        yield f"Windows: {outcome.windows:,}. {workloads}"
+    pairs = [f"{count:,} {status}" for status, count in sorted(outcome.pairs.items()) if count]
+    yield f"Pairs: {', '.join(pairs) or 'none'}."
+    if outcome.classifier:
+        yield outcome.classifier
 
 
 def import_(
@@ -322,7 +317,8 @@ def doctor(command: typer.Context, connection: "ScanOptions", output: Output = F
     from pipeline.collectors.windows.cluster_selection import SeveralClusters
 
     if connection == ScanOptions():
-        findings = check_runner.run_checks_or_search(read_settings(command), utc_now())
+        settings = read_settings(command)
+        findings = check_runner.run_checks_or_search(settings, settings.schedule.as_of or utc_now())
     else:
         if not command.find_root().params.get("verbose"):
             logs.configure(logs.LEVELS["error"])
@@ -340,14 +336,14 @@ def doctor(command: typer.Context, connection: "ScanOptions", output: Output = F
     raise typer.Exit(EXIT_PARTIAL if any(finding.verdict == "failed" for finding in findings) else EXIT_OK)
 
 
-def _format_counts(value: object, thousands: str) -> object:
+def _format_counts(value: object) -> object:
     if isinstance(value, dict):
         # "usable" is an expected number of activations, so it can be a fraction.
         counts = {name: round(count) if name == "usable" else count for name, count in value.items()}
-        parts = (f"{name} {_format_count(count, thousands)}" for name, count in counts.items() if count)
+        parts = (f"{name} {_format_count(count)}" for name, count in counts.items() if count)
         return ", ".join(parts) or "none"
     return value
 
 
-def _format_count(count: float, thousands: str) -> str:
-    return f"{int(count):{thousands}}" if count == int(count) else f"{count:g}"
+def _format_count(count: float) -> str:
+    return str(int(count)) if count == int(count) else f"{count:g}"

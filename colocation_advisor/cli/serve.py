@@ -71,7 +71,7 @@ def demo(
         typer.Option("--verbose", "-v", help="also show the collected data and all reasons"),
     ] = False,
 ) -> None:
-    """Show every output on recordings and some examples."""
+    """Show every output on recordings and generated examples."""
     from colocation_advisor.demo import run
     from jobs.runtime.signals import run_and_exit_cleanly
 

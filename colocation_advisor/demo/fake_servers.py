@@ -1,10 +1,11 @@
 """Fake Kubernetes and Prometheus servers that replay the recording.
 
-They support only the requests that the collectors make, and reject requests that were not recorded.
+They support only the requests that the collectors and the doctor make, and reject requests that were not recorded.
 """
 
 import json
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -71,6 +72,9 @@ _NODES = api_paths.NODES.path()
 _PODS = api_paths.PODS.path()
 _SERVICES = api_paths.SERVICES.path()
 _NAMESPACES = api_paths.NAMESPACES.path()
+_ACCESS_REVIEWS = api_paths.ACCESS_REVIEWS.path()
+#: The doctor compares the result of this query with the local clock, so it cannot be recorded.
+CLOCK_QUERY = "vector(time())"
 
 
 def kubernetes_handler(recording: Recording, closing: threading.Event, regions: Sequence[Any] = ()) -> JsonHandler:
@@ -94,6 +98,8 @@ def kubernetes_handler(recording: Recording, closing: threading.Event, regions: 
     list_objects = list_handler(lists, closing)
 
     def handle(path: str, parameters: Mapping[str, str]) -> tuple[int, bytes]:
+        if path == _ACCESS_REVIEWS:
+            return 201, json.dumps({"status": {"allowed": True}}).encode()
         if path.endswith("/log"):
             return 200, recording.invoker_log.encode()[: int(parameters["limitBytes"])]
         return list_objects(path, parameters)
@@ -156,6 +162,8 @@ def prometheus_handler(responses: Mapping[RangeQuery, str]) -> JsonHandler:
     by_query = {(query, step): (start, body) for (query, start, _, step), body in responses.items()}
 
     def handle(path: str, parameters: Mapping[str, str]) -> tuple[int, bytes]:
+        if parameters.get("query") == CLOCK_QUERY:
+            return 200, _report_time()
         range_query = parse_range_query(parameters)
         if range_query in responses and (range_query[0] or path == "/api/v1/label/__name__/values"):
             return 200, responses[range_query].encode()
@@ -168,6 +176,12 @@ def prometheus_handler(responses: Mapping[RangeQuery, str]) -> JsonHandler:
         return 422, json.dumps({"status": "error", "errorType": "execution", "error": message}).encode()
 
     return handle
+
+
+def _report_time() -> bytes:
+    now = time.time()
+    result = [{"metric": {}, "value": [now, str(now)]}]
+    return json.dumps({"status": "success", "data": {"resultType": "vector", "result": result}}).encode()
 
 
 def _restrict_window(body: str, start: float, end: float) -> str:

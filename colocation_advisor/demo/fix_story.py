@@ -12,7 +12,7 @@ import pandas as pd
 from colocation_advisor.demo.service_scan import ServiceRecording, load_service_recording
 
 DIRECTORY: Final = Path(__file__).parent / "fix_recording"
-BURSTS_NOTE: Final = "The first scan saw one CPU burst. The second scan averages all three bursts before the fix."
+BURSTS_NOTE: Final = "The two scans give different latencies before the fix: the first saw only one CPU burst."
 #: The recorder left this much quiet time before each burst.
 _PAUSE_S: Final = 35
 

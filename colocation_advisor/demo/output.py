@@ -13,7 +13,7 @@ from pathlib import Path
 
 from colocation_advisor.demo import example_inputs, served_cluster
 from colocation_advisor.demo.fix_story import BURSTS_NOTE, FixStory
-from colocation_advisor.demo.recording import OWN_BUILD_NOTE, Recording
+from colocation_advisor.demo.recording import Recording
 from colocation_advisor.demo.replay_environment import CLUSTER
 from colocation_advisor.demo.results import (
     DemoResult,
@@ -22,16 +22,19 @@ from colocation_advisor.demo.results import (
     count_detections,
     most_harmless_pair,
 )
-from colocation_advisor.report.blocks import Outline, Section
+from colocation_advisor.report.blocks import Block, Outline, Section, Table
 from colocation_advisor.report.host_rules import describe_pod_rules
+from colocation_advisor.report.outline import outline_breakdown
 from colocation_advisor.report.problems import describe_result, outline_problems
 from colocation_advisor.report.recommendation import format_recommendation
+from colocation_advisor.report.release import outline_release
 from colocation_advisor.report.tables import read_function_profiles
 from colocation_advisor.report.terminal import render_outline, render_summary
 from colocation_advisor.report.wording import build_shortener
 from featurestore.findings.ranking import shorten_names
 from featurestore.profiles.function_profiles import RESOURCES
 from featurestore.records.findings import Findings
+from featurestore.records.risks import Outlook
 from featurestore.snapshot import Snapshot
 from jobs.runtime.text_wrapping import wrap_text
 from pipeline.formats import join_names
@@ -48,7 +51,7 @@ def print_line(text: str = "") -> None:
 
 def print_harm(findings: Findings, *, verbose: bool) -> None:
     """Print what a scan found before the fixes."""
-    print_line("1. A kill and a slowdown (recorded on two real nodes)")
+    print_line("1. What is wrong? (recorded on two real nodes)")
     if verbose:
         _write(render_summary(findings))
     else:
@@ -56,21 +59,36 @@ def print_harm(findings: Findings, *, verbose: bool) -> None:
         print_line("The last part shows whether these fixes worked.")
 
 
+def print_release(outlooks: Sequence[Outlook]) -> None:
+    """Print the verdict on the example release, and its reasons."""
+    lines = [outline_release(outlooks, []).headline, *(outlook.reason for outlook in outlooks)]
+    _print_part("2. Is this release safe? (generated, for the cluster of part 1)", map(build_shortener(lines), lines))
+
+
+def print_slow_service(findings: Findings) -> None:
+    """Print why a service was slow, and where the time of its requests went."""
+    assert findings.breakdown is not None
+    section = outline_breakdown(findings.breakdown, shorten_names(findings))
+    tables: list[Block] = [block for block in section.blocks if isinstance(block, Table)]
+    print_line()
+    print_line("10. Why was my service slow? (recorded)")
+    _write(render_outline(Outline(findings.breakdown.summary, [Section("", tables)])).rstrip())
+
+
 def print_fixes(story: FixStory, findings: Findings, html: Path | None) -> None:
     """Print the applied commands, what a scan found after them, and what was measured without the advisor."""
     print_line()
-    print_line("9. The result: the problems of part 1 are fixed (recorded)")
-    print_line("We applied these commands from the plan. Then both batch workloads became busy again.")
+    print_line("11. Did the fixes of part 1 work? (recorded)")
+    print_line("We applied these commands from the plan. Then both culprits became busy again.")
     for command in story.commands:
         _write("  " + re.sub(r'--context "[^"]*"', "...", command))
     print_line()
     _print_problems("A second scan finds", findings)
-    print_line()
     print_line(BURSTS_NOTE)
     remaining = story.measure_remaining_slowdowns()
     slowdowns = [f"{_percent(value)} for platform/{name}" for name, value in remaining.items()]
     print_line(
-        f"A separate check then found {story.count_restarts('shop')} kills, and a slowdown of"
+        f"Without the advisor, we then measured {story.count_restarts('shop')} kills, and a slowdown of"
         f" {' and '.join(slowdowns)}."
     )
     print_line("Add --html FILE for a report with plots." if html is None else f"Report with plots: {html}")
@@ -86,8 +104,8 @@ def print_introduction(recording: Recording) -> None:
     """Say which recording of functions the demo is about to analyse."""
     print_line()
     print_line(
-        f"2. Findings for functions (recorded: {len(recording.activations):,} runs of"
-        f" {len(recording.manifest['functions'])} functions on a real OpenWhisk)"
+        f"3. Which functions slow each other down? (recorded: {len(recording.activations):,} runs of"
+        f" {len(recording.manifest['functions'])} OpenWhisk functions)"
     )
 
 
@@ -120,9 +138,9 @@ def print_pairs(result: DemoResult, *, verbose: bool) -> None:
         [_pair_row(pair, verbose) for pair in pairs],
         right_aligned=range(2, 6),
     )
-    _write("  The direct measurement comes from a separate experiment, and checks the estimates.")
-    _write(wrap_text(_describe_detections(count_detections(result.pairs, threshold), threshold), "  "))
+    _write("  To check the estimates, we also measured the slowdowns directly, without the advisor.")
     if verbose:
+        print_line(_describe_detections(count_detections(result.pairs, threshold), threshold))
         consistent, compared = count_consistent(result.pairs)
         print_line(f"{consistent} of {compared} estimates agree with the measurement within the 90 % intervals.")
 
@@ -138,18 +156,12 @@ def print_recommendation(result: DemoResult, *, verbose: bool) -> None:
         _write(f"\nJSON patch for the new pod, shown as YAML:\n{patch}")
         _write(format_recommendation(recommendation))
     print_line()
-    print_line(f"4. Affinity for a new pod of {recommendation.function} (recorded: {recommendation.pod})")
+    print_line(f"5. Affinity for a new pod of {recommendation.function} (recorded)")
     if not recommendation.nodes:
         _write("  No node meets its requirements.")
         return
-    best = recommendation.nodes[0]
-    ranking = ", ".join(node.name for node in recommendation.nodes)
-    _write(wrap_text(f"{best.name} (ranking: {ranking})", "  Best node:   "))
+    _write(f"  Best node:   {recommendation.nodes[0].name}")
     _write(wrap_text("; ".join(dict.fromkeys(_describe_terms(result))), "  Patch:       "))
-    worst = recommendation.nodes[-1]
-    reason = f"on {worst.name}, {worst.reasons[0]}"
-    _write(wrap_text(build_shortener([reason])(reason), "  Reason:      "))
-    _write(f"  {OWN_BUILD_NOTE}")
 
 
 def _describe_terms(result: DemoResult) -> Iterator[str]:
@@ -171,23 +183,24 @@ def print_profiles(result: DemoResult) -> None:
         if row["workload"] in result.recording.manifest["functions"]:
             by_class[row["interference_class"]].append(f"{row['workload']} ({row['dominant']})")
     lines = [f"{name}: {join_names(functions, 3)}" for name, functions in sorted(by_class.items())]
-    _print_part("3. Which functions are noisy or sensitive, and the resource that each uses most (recorded)", lines)
+    _print_part("4. The class of each function, and the resource that it uses most (recorded)", lines)
 
 
 def print_examples(served: Snapshot | None = None) -> None:
     """Run the planners for hardware, hosts, disks and regions on the example inputs, and print their results."""
-    _print_part("5. Hardware intents (example)", _describe_intents(served))
-    _print_part("6. Host constraints of a stream job's processing elements, or PEs (example)", _describe_hosts())
-    _print_part("7. Disks (example)", _describe_disks())
-    _print_part("8. Consistent region (example: a checkpoint, a failure, and the rollback)", _describe_region())
+    _print_part("6. Hardware intents: the clusters that fit an application (generated)", _describe_intents(served))
+    _print_part("7. Host constraints of a stream job's pods, called PEs (generated)", _describe_hosts())
+    _print_part("8. Disk affinity: a drive for each volume (generated)", _describe_disks())
+    _print_part("9. Consistent region: a checkpoint, a failure and a rollback (generated)", _describe_region())
 
 
 def _describe_intents(served: Snapshot | None) -> Iterator[str]:
     placement = example_inputs.place_intents(served)
     for app, scores in placement.scores().items():
-        for cluster, score in scores.items():
+        for cluster in scores:
             granted = [str(requirement) for _, requirement in placement.granted_requirements(cluster)[app]]
-            yield f"{app} fits on {cluster} with score {score}; optional hardware: {', '.join(granted) or 'none'}"
+            extras = f"with its optional {', '.join(granted)}" if granted else "without its optional hardware"
+            yield f"{app} fits on {cluster}, {extras}"
 
 
 def _describe_hosts() -> Iterator[str]:
@@ -247,8 +260,8 @@ def print_serving(url: str, settings_file: Path) -> None:
     print_line()
     print_line(
         f"The web UI moves the times of the recordings up to the present."
-        f" Parts 1 and 9 are in the clusters {served_cluster.BEFORE_FIX} and"
-        f" {served_cluster.AFTER_FIX}, and the functions are in {CLUSTER}. The cluster {served_cluster.CLUSTER} has a"
+        f" Parts 1 and 11 are in the clusters {served_cluster.BEFORE_FIX} and"
+        f" {served_cluster.AFTER_FIX}, and parts 3 to 5 in {CLUSTER}. The cluster {served_cluster.CLUSTER} has a"
         " longer recording of six servers, and the examples. Copies of its pods go through the webhook. They never"
         " run, so their trial gets no verdict."
     )

@@ -14,8 +14,6 @@ from pipeline.workload_names import WorkloadName
 
 DIRECTORY = Path(__file__).parent / "recording"
 
-OWN_BUILD_NOTE = "During this recording, an early version of the advisor used much of the only CPU of node-2."
-
 #: The file of recorded Prometheus responses.
 RESPONSES_FILE = "prometheus_answers.json.gz"
 
@@ -48,6 +46,11 @@ class Recording:
     end: datetime
     invoker_log: str
     new_pods: Mapping[str, dict[str, Any]]
+
+    @property
+    def start(self) -> datetime:
+        """The time at which the recording begins."""
+        return datetime.fromisoformat(self.manifest["shown"][0])
 
     @property
     def namespaces(self) -> list[str]:

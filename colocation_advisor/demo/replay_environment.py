@@ -13,8 +13,8 @@ from colocation_advisor.demo.fake_servers import serve_json
 from colocation_advisor.demo.recording import Recording
 from pipeline.errors import BadInput
 
-#: The name of the recorded cluster.
-CLUSTER = "recorded"
+#: The name of the cluster that ran the recorded functions.
+CLUSTER = "functions"
 
 _SETTINGS = """\
 # Written by the demo. A real cluster is configured in the same way.
@@ -115,8 +115,7 @@ def replay(
 
 
 def _window_hours(recording: Recording) -> int:
-    begin = datetime.fromisoformat(recording.manifest["shown"][0])
-    return 1 + -(-(recording.end - begin) // timedelta(hours=1))
+    return 1 + -(-(recording.end - recording.start) // timedelta(hours=1))
 
 
 def _toml_string(path: Path) -> str:

@@ -1,4 +1,4 @@
-"""Run the demo: scan recorded harm, learn from recorded functions, plan the example inputs, and prove the fixes."""
+"""Run the demo: diagnose recorded services, learn from recorded functions, plan the examples, and prove fixes."""
 
 import os
 import shutil
@@ -14,15 +14,23 @@ from typing import Final
 
 from msgspec import structs
 
-from colocation_advisor.demo import example_inputs, output, served_cluster, service_scan, time_shift
+from colocation_advisor.demo import (
+    example_inputs,
+    generated_functions,
+    output,
+    served_cluster,
+    service_scan,
+    time_shift,
+)
 from colocation_advisor.demo.fix_story import BURSTS_NOTE, FixStory, load_fix_story
-from colocation_advisor.demo.recording import OWN_BUILD_NOTE, Recording, load_recording
+from colocation_advisor.demo.recording import Recording, load_recording
 from colocation_advisor.demo.replay_environment import CLUSTER, check_directory, collection_time, replay
 from colocation_advisor.demo.results import DemoResult, compare_pairs, strongest_pair
 from colocation_advisor.demo.service_scan import ServiceRecording
 from colocation_advisor.report.recommendation import evaluate_manifest
 from colocation_advisor.scanner import output_files
 from colocation_advisor.scanner.result import ScanResult
+from featurestore.numeric.parallel_map import create_pool
 from featurestore.problems.published import read_plan
 from featurestore.records.findings import Findings
 from featurestore.registry import findings_table, snapshot_file
@@ -32,14 +40,14 @@ from featurestore.store.database import Store
 from jobs import config
 from jobs.config import client_factories
 from jobs.history import collect
-from jobs.runtime import listen_socket
+from jobs.runtime import listen_socket, logs
 from jobs.runtime.manifest_pods import Manifest
 from jobs.runtime.signals import SHUTDOWN_TIMEOUT_S
 from jobs.scheduler import processes
 from pipeline.records import Period
 
 _SOURCE_SETTINGS: Final = """\
-# The recording ends here. Without this line, collect and learn read up to the present.
+# The recording ends here. Without this line, the commands read up to the present.
 schedule.as_of = {end}
 # Let the webhook change pods. By default, it only records its advice.
 advice.mode = "prefer"
@@ -64,12 +72,20 @@ def run_demo(
     functions = load_recording(swap)
     story = load_fix_story()
     report = html or (directory and directory / "report.html")
-    with _work_directory(directory) as home, without_setting_variables(), replay(functions, home) as path:
+    with (
+        _work_directory(directory) as home,
+        without_setting_variables(),
+        replay(functions, home) as path,
+        create_pool(1, processes=True) as pool,
+    ):
+        slow_service = pool.submit(_ask_in_background)
         settings = config.load_settings(path)
         _forget_earlier_run(settings)
-        _show_harm(story, report, verbose=verbose)
+        before = _show_harm(story, report, verbose=verbose)
+        output.print_release(service_scan.check_release(story.before, before))
         result = _show_functions(functions, settings, timedelta(0), verbose=verbose)
         output.print_examples()
+        output.print_slow_service(slow_service.result())
         output.print_fixes(story, service_scan.scan_recording(story.after).findings, report)
         output.print_next_steps(path if directory is not None else None)
     return collect.exit_code(result.collection)
@@ -121,10 +137,11 @@ def serve_demo(
 
         after = service_scan.scan_recording(story.after)
         _store_stage(served_cluster.AFTER_FIX, story.after, after, settings, age)
-        _show_functions(functions, settings, time_shift.measure_age(collection_time(functions)), verbose=verbose)
-        _add_note(settings, CLUSTER, OWN_BUILD_NOTE)
+        output.print_release(service_scan.check_release(story.before, before))
+        _show_functions(functions, settings, _choose_shift(functions), verbose=verbose)
         served_cluster.collect_and_learn(services, settings)
         output.print_examples(snapshot_file.load_snapshot(settings.store.snapshot))
+        output.print_slow_service(_ask_why_slow())
         output.print_fixes(story, after.findings, report)
         output.print_serving(url, path)
         served_cluster.send_requests(services, url, settings, admitted, server)
@@ -135,7 +152,7 @@ def serve_demo(
 def serve_sources(directory: Path, swap: tuple[str, str] | None = None) -> int:
     """Replay the recording of functions until the user interrupts it, for a ``colocate collect`` of their own.
 
-    The directory gets the settings that point to the fake servers, and the example inputs.
+    The directory gets the settings that point to the fake servers, the example inputs, and a generated load.
     """
     recording = load_recording(swap)
     more_settings = _SOURCE_SETTINGS.format(end=collection_time(recording).isoformat())
@@ -151,6 +168,7 @@ def serve_sources(directory: Path, swap: tuple[str, str] | None = None) -> int:
         for file in example_inputs.TUTORIAL_FILES:
             if not (home / file.name).exists():  # The user may have edited it.
                 shutil.copyfile(file, home / file.name)
+        generated_functions.write_load(home / "generated")
         output.print_sources(path)
         while True:
             time.sleep(3600)  # On Windows, Ctrl-C interrupts a sleep, but not the wait for an event.
@@ -227,6 +245,21 @@ def _show_harm(story: FixStory, html: Path | None, *, verbose: bool) -> ScanResu
             replace(before, findings=findings, source="The demo's recording, before the fixes"), html
         )
     return before
+
+
+def _ask_in_background() -> Findings:
+    logs.configure(logs.LEVELS["warning"])
+    return _ask_why_slow()
+
+
+def _ask_why_slow() -> Findings:
+    return service_scan.scan_recording(service_scan.load_call_recording()).findings
+
+
+def _choose_shift(recording: Recording) -> timedelta:
+    """Return the shift that moves the functions close to the present, and keeps the figures of the tutorials."""
+    period = Period(recording.start, collection_time(recording))
+    return time_shift.keep_within_hour(period, time_shift.measure_age(period.until))
 
 
 def _show_functions(

@@ -1,4 +1,4 @@
-"""Run ``colocate scan`` on a recording of real services."""
+"""Run ``colocate scan`` and ``colocate recommend`` on a recording of real services."""
 
 import gzip
 import json
@@ -16,17 +16,21 @@ from urllib.parse import urlencode
 import msgspec
 
 from colocation_advisor.demo.fake_servers import JsonHandler, list_handler, serve_json, write_kubeconfig
+from colocation_advisor.manifest_evaluation import recommend_release
 from colocation_advisor.scanner.analysis import run_scan
 from colocation_advisor.scanner.options import ScanOptions
+from colocation_advisor.scanner.release_cluster import scan_cluster
 from colocation_advisor.scanner.result import ScanResult
-from featurestore.records.findings import (
-    Findings,
-)
+from featurestore.records.findings import Findings
+from featurestore.records.risks import Outlook
+from jobs.release_input import read_release
 from pipeline.clients import api_paths
 from pipeline.collectors.workloads import OWNER_PATHS
 
 DIRECTORY: Final = Path(__file__).parent / "service_recording"
+CALL_DIRECTORY: Final = Path(__file__).parent / "call_recording"
 RESPONSES_FILE: Final = "prometheus_responses.json.gz"
+_RELEASE: Final = Path(__file__).parent / "release.yaml"
 
 LIST_PATHS: Final = {
     "Namespace": api_paths.NAMESPACES.path(),
@@ -46,6 +50,7 @@ class ServiceRecording:
         until: End of the recorded period.
         objects: The Kubernetes objects.
         measured: The directly measured `slowdown`, `low` and `high` of each victim and aggressor.
+        workload: If set, a scan asks why this workload was slow from `since` to `until`.
     """
 
     directory: Path
@@ -53,6 +58,7 @@ class ServiceRecording:
     until: datetime
     objects: list[dict[str, Any]]
     measured: Mapping[tuple[str, str], Mapping[str, Any]]
+    workload: str | None = None
 
     def read_responses(self) -> dict[str, str]:
         """Return the body of each recorded Prometheus response by `request_key`."""
@@ -67,6 +73,13 @@ def load_service_recording(directory: Path = DIRECTORY) -> ServiceRecording:
     rows = json.loads((directory / "measured.json").read_bytes())
     measured = {(row["victim"], row["aggressor"]): row for row in rows}
     return ServiceRecording(directory, since, until, objects, measured)
+
+
+def load_call_recording() -> ServiceRecording:
+    """Load the minutes in which a service waited for a database, two calls away. The API was not recorded."""
+    manifest = json.loads((CALL_DIRECTORY / "manifest.json").read_bytes())
+    since, until = map(datetime.fromisoformat, manifest["period"])
+    return ServiceRecording(CALL_DIRECTORY, since, until, objects=[], measured={}, workload=manifest["workload"])
 
 
 def request_key(path: str, parameters: Mapping[str, str]) -> str:
@@ -106,9 +119,22 @@ def serve_recording(recording: ServiceRecording, prometheus: JsonHandler | None 
             url=prometheus_url,
             kubeconfig=write_kubeconfig(Path(directory), kubernetes_url),
             days=(recording.until - recording.since) / timedelta(days=1),
+            since=recording.since if recording.workload else None,
             until=recording.until,
+            workload=recording.workload,
             cache_directory=Path(directory, "cache"),
         )
+
+
+def check_release(recording: ServiceRecording, scan: ScanResult) -> list[Outlook]:
+    """Check the example release as ``colocate recommend`` would have at the end of a scanned recording."""
+    with serve_recording(recording) as options:
+        cluster = scan_cluster(options, recording.until, lambda _: scan)
+    release = read_release([_RELEASE])
+    results = recommend_release(
+        release, cluster, None, namespace=None, mode="prefer", at=recording.until, warn=lambda _: None
+    )
+    return [recommendation.outlook for _, recommendation in results if recommendation.outlook]
 
 
 def _replay_handler(responses: Mapping[str, str]) -> JsonHandler:

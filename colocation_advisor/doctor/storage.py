@@ -1,6 +1,7 @@
 """Doctor checks of local files: the database, free disk space and the snapshot."""
 
 import shutil
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -122,14 +123,23 @@ def _check_history(settings: Settings, now: datetime) -> Iterator[CheckResult]:
     sources = store.read(queries.read_source_health).to_pylist()
     if not sources and not store.read(training_data.list_clusters):
         yield CheckResult("", "store", "history", "warning", f"{store.path}: nothing is stored", empty_fix)
+    overdue = defaultdict(list)
     for row in sources:
-        late = row["watermark"] is not None and now - row["watermark"] > timedelta(hours=1)
-        late = late and row["cluster"] in collected
-        verdict: Verdict = "ok" if row["outcome"] == "ok" and not late else "warning"
+        is_late = row["watermark"] is not None and now - row["watermark"] > timedelta(hours=1)
+        is_late = is_late and row["cluster"] in collected
+        if is_late and row["outcome"] == "ok" and row["source"] != "learn":
+            overdue[row["cluster"]].append(row)
+            continue
+        verdict: Verdict = "ok" if row["outcome"] == "ok" and not is_late else "warning"
         message = _describe_last_run(row)
         if row["watermark"] is not None:
             message += f", collected up to {format_minute(row['watermark'])} UTC"
         yield CheckResult(row["cluster"], row["source"], "history", verdict, message, _history_fix(row, verdict))
+    for cluster, rows in overdue.items():
+        names = ", ".join(row["source"] for row in rows)
+        newest = format_minute(max(row["watermark"] for row in rows))
+        message = f"these sources have no data after {newest} UTC: {names}"
+        yield CheckResult(cluster, "store", "history", "warning", message, "run colocate collect")
     for gap in store.read(gaps.summarize_gaps):
         if not gap.lost or now - gap.until < settings.learn.period:
             yield _describe_gap(gap)
@@ -182,7 +192,7 @@ def _history_fix(row: Mapping[str, str], verdict: Verdict) -> str:
         return ""
     if row["source"] == "learn":
         return "run colocate learn"
-    return "run colocate collect" if row["outcome"] == "ok" else "see the failures below, then run colocate collect"
+    return "see the failures below, then run colocate collect"
 
 
 def read_stored(store: StoreSettings, read: Callable[[DuckDBPyConnection, str], T], cluster: str) -> T | None:

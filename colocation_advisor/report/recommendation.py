@@ -19,6 +19,8 @@ from jobs.trial.assignment import TrialIndex
 from pipeline import objects
 from pipeline.formats import format_bytes, format_number, join_names
 from rules.disks.volume_requests import PodVolumes
+from rules.framework.advice import Reason
+from rules.framework.message_formatting import summarize_evidence
 from rules.framework.request import Request
 from rules.framework.score_scaling import format_score
 from rules.hosts.pod_rules import HostRules, StreamJobRules
@@ -105,17 +107,21 @@ def explain_patch(evaluation: Evaluation) -> list[str]:
 
 
 def format_recommendation(recommendation: Recommendation) -> str:
-    """Format the ranked nodes, the webhook's terms, and the reasons for both."""
-    nodes = [f"{node.name}: {describe_node(node)}" for node in recommendation.nodes]
-    reasons = [f"{reason.rule}: {reason.sentence.removeprefix('skipped: ')}" for reason in recommendation.reasons]
+    """Format the ranked nodes and the webhook's terms, with the main reasons. JSON has all of them."""
+    nodes = [f"{node.name}: {node.reasons[0]}" for node in recommendation.nodes if node.reasons]
+    reasons = [_summarize_reason(reason) for reason in recommendation.reasons]
     webhook = describe_webhook(recommendation)
     shorten = build_shortener([*nodes, *reasons, webhook])
     sections = [
         "\n".join(_format_nodes(recommendation.nodes, shorten)),
         format_list(map(shorten, nodes)),
-        f"{wrap_text(shorten(webhook))} Reasons:\n{format_list(map(shorten, reasons))}",
+        f"{wrap_text(shorten(f'{webhook} Reasons:'))}\n{format_list(map(shorten, reasons))}",
     ]
     return "\n\n".join(filter(None, sections))
+
+
+def _summarize_reason(reason: Reason) -> str:
+    return summarize_evidence(reason.evidence) if reason.evidence else reason.sentence
 
 
 def list_further_notes(outlook: Outlook) -> list[str]:

@@ -242,6 +242,8 @@ class Conditions:
         by_pod = rows[is_used].groupby("pod")
         pods = by_pod[["requests", "latency_sum_s", "usual_s"]].sum()
         pods = pods.join(by_pod[["node", "node_type", "zone", "kernel"]].first())
+        if not pods["usual_s"].sum():
+            return
         slowdown = pods["latency_sum_s"] / pods["usual_s"] - 1
         mean_slowdown = pods["latency_sum_s"].sum() / pods["usual_s"].sum() - 1
         is_slow = slowdown > max(mean_slowdown / 2, IMPACT.own_cause)

@@ -114,11 +114,12 @@ def describe_classifier(figures: Mapping[str, float]) -> str:
     clauses = []
     for side in SIDES:
         if f"{side}/accuracy" in figures:
-            clause = f"{side} {100 * figures[f'{side}/accuracy']:.0f} % of {figures[f'{side}/examples']:,.0f}"
-            clauses.append(clause if figures[f"{side}/has_skill"] else f"{clause} (no skill, so not used)")
+            accuracy = f"{100 * figures[f'{side}/accuracy']:.0f} %"
+            clause = f"{accuracy} for {side} (tested on {figures[f'{side}/examples']:,.0f} functions)"
+            clauses.append(clause if figures[f"{side}/has_skill"] else f"{clause}, which is not good enough to use")
     if not clauses:
         return ""
-    return f"Classifier, cross-validated accuracy on measured functions: {', '.join(clauses)}."
+    return f"Accuracy of the classifier: {'; '.join(clauses)}."
 
 
 def _describe_size(slowdown: float, resource: str) -> str:

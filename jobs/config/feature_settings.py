@@ -68,7 +68,7 @@ class ScheduleSettings(SettingsGroup):
     )
     backfill: Duration = Field(timedelta(hours=24), description="how far back the first collection reads")
     as_of: AwareDatetime | None = Field(
-        None, description="collect and learn as if it were this time, for a past period such as the demo's recording"
+        None, description="run collect, learn and doctor as if it were this time, as for the demo's recording"
     )
     step: Duration = Field(timedelta(minutes=5), description="step of the usage of nodes and drives")
     job_limit: Duration = Field(timedelta(minutes=10), description="timeout of one scheduled job")

@@ -94,7 +94,7 @@ def find_term_obstacle(
 def explain_missing_selector(workload: str) -> str:
     """Explain why no term avoids a workload whose selector is unknown."""
     parsed = parse_workload_name(workload)
-    problem = f"no term avoids {workload}, because the Kubernetes API provided no label selector for it"
+    problem = f"no term avoids {workload}, because no label selector is known for it"
     if parsed is not None and parsed.kind == "CronJob":
         return (
             f"{problem}; the labels that Kubernetes adds change with each run, so give the CronJob's pod template a"
@@ -104,10 +104,7 @@ def explain_missing_selector(workload: str) -> str:
         return f"{problem}; a pod without a controller has none, so run it from a Job or Deployment"
     if parsed is not None and parsed.kind not in (*KINDS.values(), "controller"):
         return f"{problem}; selectors of custom resources are not read, so write the anti-affinity term by hand"
-    return (
-        f"{problem}; check that the workload still exists, that the advisor reads this cluster and may list the"
-        " workload, and that its pods have labels"
-    )
+    return f"{problem}; check that it still exists, and that the advisor may list it"
 
 
 def function_label_values(functions: Iterable[str]) -> tuple[str, ...]:

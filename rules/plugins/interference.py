@@ -585,7 +585,7 @@ def _node_metrics(function: int, view: View, profile: InterferenceProfile, nodes
                 totals[position] = total
                 notes[position] = _name_main_contributor(contributions, view)
                 if sum(part.slowdown for part in contributions if part.is_found) < total / 2:
-                    notes[position] += ", which is a cautious guess, because these pairs have too little data"
+                    notes[position] += ", but that is a guess from little data"
         yield NodeMetric(describe, totals, notes)
 
 

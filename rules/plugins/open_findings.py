@@ -29,10 +29,7 @@ _NODE_PROBLEMS: Final[Mapping[Cause, str]] = {
     Cause.OVERCOMMITTED_NODE: "the pods on this node use more than it has",
     Cause.OUTSIDE_PODS: "work outside pods fills this node",
 }
-_EXPLANATION: Final = (
-    "among otherwise equal nodes, those with an open finding rank lower. This alone does not keep the pod away from"
-    " them; colocate findings shows how to fix each finding"
-)
+_EXPLANATION: Final = "if two nodes are otherwise equal, the one with an open finding ranks lower"
 
 
 def score_open_findings(request: Request, view: View, policy: Policy) -> Advice:

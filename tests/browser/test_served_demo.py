@@ -44,7 +44,7 @@ from tools.docgen import metrics
 
 pytestmark = [needs_chromium, needs_prometheus, pytest.mark.slow]
 
-CLUSTERS = ["after-fix", "before-fix", "recorded", "services"]
+CLUSTERS = ["after-fix", "before-fix", "functions", "services"]
 DOCUMENTS = {name.removesuffix(".json"): json.loads(text) for name, text in documents().items()}
 
 #: The demo runs no schedule, and its recording has no pressure, and no disk series for that column of the profiles.
@@ -67,8 +67,8 @@ PAGES = {
     "workloads": "platform/meilisearch",
     f"workload?name={VICTIM}": "Who harms it",
     "workload?name=batch/archiver": "Whom it harms",
-    "workload?cluster=recorded&name=shop/thumbnail": "slowed down shop/thumbnail",
-    "pair?cluster=recorded&victim=shop/thumbnail&aggressor=shop/transcode": "Verdict: found",
+    "workload?cluster=functions&name=shop/thumbnail": "slowed down shop/thumbnail",
+    "pair?cluster=functions&victim=shop/thumbnail&aggressor=shop/transcode": "Verdict: found",
     "nodes": "node-2",
     "node?name=node-1": "batch/archiver",
     "placement": "patched",
@@ -164,7 +164,7 @@ def test_prints_recommendation_and_ignores_store_variable(demo: Demo) -> None:
 
 
 def test_the_terminal_and_the_page_place_the_application_alike(demo: Demo) -> None:
-    clusters = re.findall(r"fwall fits on (\S+)", demo.output)
+    clusters = re.findall(r"fwall fits on ([^,]+),", demo.output)
     assert clusters
     assert f"<span>{', '.join(clusters)}</span>" in httpx.get(f"{demo.url}/v1/pages/requirements", timeout=60).text
 
@@ -192,7 +192,7 @@ def test_the_proof_agrees_with_the_incident_and_with_the_clients(demo: Demo) -> 
 @pytest.mark.parametrize("node", ["node-1", "node-2"])
 def test_a_node_counts_the_victims_that_the_map_marks(demo: Demo, node: str) -> None:
     def read(page: str) -> str:
-        return httpx.get(f"{demo.url}/v1/pages/{page}&cluster=recorded", timeout=60).text
+        return httpx.get(f"{demo.url}/v1/pages/{page}&cluster=functions", timeout=60).text
 
     marked = read(f"nodes?search={node}").count('title="victim"')
     assert f"<dt>Victims</dt><dd>{marked}</dd>" in read(f"node?name={node}")
@@ -308,10 +308,10 @@ def test_filters_and_order_are_in_the_url_and_keep_the_focus(demo: Demo, tab: Br
 
 
 def test_selected_cluster_stays_selected(overview: BrowserTab) -> None:
-    overview.page.select_option("#cluster", "recorded")
+    overview.page.select_option("#cluster", "functions")
     expect(overview.page.locator(".bars").first).to_contain_text("shop/transcode")
     overview.page.get_by_role("link", name="Nodes", exact=True).click()
-    expect(overview.page).to_have_url(re.compile("cluster=recorded"))
+    expect(overview.page).to_have_url(re.compile("cluster=functions"))
     expect(overview.page.locator("tbody tr")).to_have_count(2)
 
 
@@ -408,7 +408,7 @@ def test_grafana_shows_every_panel_with_units_and_words(
     grafana: GrafanaCheck, scraped: PanelChecker, demo: Demo
 ) -> None:
     find_empty(scraped, ALWAYS_EMPTY)
-    shown = grafana.show(scraped.url, demo.url, "trial_cluster=recorded", "trial_namespace=tried")
+    shown = grafana.show(scraped.url, demo.url, "trial_cluster=functions", "trial_namespace=tried")
     assert shown.keys() == {panel["title"] for document in DOCUMENTS.values() for panel in panels(document)}
     assert {title for title, panel in shown.items() if not panel.lines} == {"Scheduled jobs", "Who makes whom wait"}
     for title, panel in shown.items():

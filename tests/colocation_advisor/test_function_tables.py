@@ -94,7 +94,7 @@ def test_observed_pairs_come_first(colocate):
 @pytest.mark.slow
 def test_the_page_of_workloads_counts_and_filters_the_classes(pages):
     html = pages.get("workloads", params={"class": "noisy"}).text
-    assert "2 (1 predicted)" in html and "noisy 95 % of 40" in html
+    assert "2 (1 predicted)" in html and "95 % for noisy (tested on 40 functions)" in html
     assert [name for name in CLASSES if f"name={name}" in html] == ["d", "e"]
 
 

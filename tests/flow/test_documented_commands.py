@@ -99,10 +99,9 @@ def test_json_has_the_documented_fields(words: str, name: str, cluster: FakeClus
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", ["README.md", "trial.md"])
-def test_trial_commands_succeed_in_their_order(page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trial_commands_succeed_in_their_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    commands = [words for name, words in DOCUMENTED if name == page and words[0] == "trial"]
+    commands = [words for name, words in DOCUMENTED if name == "trial.md" and words[0] == "trial"]
     assert commands
     for words in commands:
         assert main(words) == 0, words

@@ -22,7 +22,7 @@ def test_output_has_the_nodes_the_terms_and_why():
     assert (best.split(), worst.split()[0]) == (["B", "100.0"], "A")
     assert "avoid batch." in details
     assert "A: neighbours would slow it by +50 %" in details
-    assert "  - interference: batch slows hello by +50 %" in details
+    assert "  - batch can slow hello by +50 %" in details
 
 
 def test_output_reports_unsatisfiable_and_skipped_pods():

@@ -1,10 +1,13 @@
 """The metrics reference lists every exposed metric, and metric names state their units."""
 
 import re
+import subprocess
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from colocation_advisor.server.metrics.exposition import MetricsExporter
@@ -15,7 +18,7 @@ from jobs.runtime.status_files import Status
 from tests.support.service import AT
 from tools.docgen import metrics as docgen_metrics
 
-SUFFIXES = ("_seconds", "_bytes", "_ratio", "_cores", "_total", "_info", "_bytes_per_second", "_milliseconds")
+SUFFIXES = ("_seconds", "_bytes", "_ratio", "_cores", "_total", "_info", "_bytes_per_second")
 #: Counts of things, which have no unit, and values of other scales.
 UNITLESS = re.compile(
     r"_(gaps|files|unusable|drift|findings|pairs|workloads|harm_baseline|harm_avoided|samples"
@@ -47,3 +50,16 @@ def test_names_say_their_unit() -> None:
     for name in names:
         assert name.startswith("colocation_")
         assert name.endswith(SUFFIXES) or UNITLESS.search(name), name
+
+
+@pytest.mark.external("promtool")
+def test_promtool_has_no_complaint_about_any_metric() -> None:
+    families = list(docgen_metrics.families())
+    for family in families:  # promtool checks only the families that have a sample.
+        labels = dict.fromkeys(getattr(family, "_labelnames", ()), "1")
+        suffix = "_count" if family.type == "histogram" else ""
+        family.add_sample(docgen_metrics.name(family) + suffix, labels, 1)
+    registry = CollectorRegistry()
+    registry.register(SimpleNamespace(collect=lambda: families))
+    result = subprocess.run(["promtool", "check", "metrics"], input=generate_latest(registry), capture_output=True)
+    assert (result.returncode, result.stderr.decode()) == (0, "")

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tools.docgen import commands, http_api, metrics, monitoring_setups, region_transitions, settings
+from tools.docgen import commands, http_api, metrics, monitoring_setups, region_transitions, settings, thresholds
 
 DIRECTORY = Path(__file__).resolve().parents[2] / "docs" / "reference"
 #: Function that renders each page, by file name.
@@ -13,6 +13,7 @@ PAGES = {
     "monitoring-setups.md": monitoring_setups.markdown,
     "region-transitions.md": region_transitions.markdown,
     "settings.md": settings.markdown,
+    "thresholds.md": thresholds.markdown,
 }
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Generate the command reference from the Typer application."""
 
 import inspect
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import fields
 from typing import Any
 
@@ -24,6 +24,9 @@ from jobs.streams import lifecycle, status
 from jobs.streams.regions import cli_client
 from rules.disks.plan import Plan
 from rules.recommend import Recommendation
+
+#: The syntax of a parameter and its meaning.
+_Row = tuple[str, str]
 
 _INTRODUCTION = """\
 # Commands
@@ -145,19 +148,36 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
 def markdown() -> str:
     """Return the command reference as Markdown."""
     commands = sorted(walk_commands(typer.main.get_command(app)))
-    return _INTRODUCTION + "".join(part for name, command in commands for part in _render_command(name, command))
+    connection = [row for row in _list_parameters(dict(commands)["doctor"]) if not row[0].startswith("-o,")]
+    parts = [_INTRODUCTION, "\n## Connection options\n", *_render_table(connection)]
+    for name, command in commands:
+        parts += _render_command(name, command, connection)
+    return "".join(parts)
 
 
-def _render_command(name: str, command: Any) -> Iterator[str]:
+def _render_command(name: str, command: Any, connection: Sequence[_Row]) -> Iterator[str]:
     context = typer.Context(command, info_name=f"colocate {name}")
     usage = " ".join(["colocate", name, *command.collect_usage_pieces(context)])
     yield f"\n## colocate {name}\n\n    {usage}\n\n{inspect.cleandoc(command.help or '')}\n\n"
     yield from (f"    colocate {line}\n" for line in EXAMPLES.get(name, ()))
     yield from (f"\n{paragraph}\n" for paragraph in _describe_output(name))
-    parameters = [describe_parameter(parameter, context) for parameter in command.params if parameter.name != "help"]
-    if parameters:
+    rows = _list_parameters(command)
+    if set(connection) <= set(rows):
+        rows = [row for row in rows if row not in connection]
+        yield "\nIt also takes the [connection options](#connection-options).\n"
+    yield from _render_table(rows)
+
+
+def _list_parameters(command: Any) -> list[_Row]:
+    context = typer.Context(command)
+    rows = [describe_parameter(parameter, context) for parameter in command.params if parameter.name != "help"]
+    return [row for row in rows if row]
+
+
+def _render_table(rows: Sequence[_Row]) -> Iterator[str]:
+    if rows:
         yield "\n| Parameter | Meaning |\n|---|---|\n"
-        yield from (f"| `{_escape(syntax)}` | {_escape(text)} |\n" for syntax, text in filter(None, parameters))
+        yield from (f"| `{_escape(syntax)}` | {_escape(text)} |\n" for syntax, text in rows)
 
 
 def _describe_output(name: str) -> Iterator[str]:

@@ -47,7 +47,7 @@ In `/v1/workloads`, `/v1/interference` and `/v1/evidence`, a workload's name may
 EXAMPLES = (
     (
         "Get a recommendation for a pod. If the server has several clusters, name one. In `colocate demo --serve`,"
-        " add `&cluster=recorded` for the pod in `examples/affinity`",
+        " add `&cluster=functions` for the pod in `examples/affinity`",
         "curl --data-binary @pod.yaml '{}/v1/recommendations?mode=require'",
     ),
     (

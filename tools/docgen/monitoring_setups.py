@@ -15,6 +15,9 @@ The advisor works with the series that you have. If an important one is missing,
 of the snippets below that you need, with only the metrics that you lack. For any other set-up, it lists the missing
 [metrics](#metrics-that-are-read).
 
+kube-prometheus-stack, Rancher Monitoring, and the Kubernetes stacks of VictoriaMetrics and OpenTelemetry need no
+change. We tested most set-ups only with a recording whose labels and metrics we changed to match them.
+
 {PRESSURE_ADVICE}, in every set-up.
 Exporters must run in [a trusted namespace](../how-to/latency-metrics.md#which-series-are-believed).
 """

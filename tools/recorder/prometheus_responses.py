@@ -15,7 +15,8 @@ from urllib.parse import urlencode
 
 from colocation_advisor.demo import recording as demo_recording
 from colocation_advisor.demo import replay_environment
-from colocation_advisor.demo.fake_servers import parse_range_query, serve_json
+from colocation_advisor.demo.fake_servers import CLOCK_QUERY, parse_range_query, serve_json
+from colocation_advisor.doctor.check_runner import run_checks
 from jobs import config
 from jobs.history import collect
 from pipeline.errors import ColocationError
@@ -23,7 +24,7 @@ from tools.recorder import assemble
 
 
 def record_responses(recording: demo_recording.Recording, prometheus: str) -> dict[demo_recording.RangeQuery, str]:
-    """Collect usage as the demo does, and return the response to each query."""
+    """Run the doctor and collect usage as the tutorial does, and return the response to each query."""
     responses: dict[demo_recording.RangeQuery, str] = {}
 
     def forward(path: str, parameters: Mapping[str, str]) -> tuple[int, bytes]:
@@ -33,7 +34,8 @@ def record_responses(recording: demo_recording.Recording, prometheus: str) -> di
                 body: bytes = response.read()
         except urllib.error.HTTPError as error:
             return error.code, error.read()
-        responses[parse_range_query(parameters)] = body.decode()
+        if parameters.get("query") != CLOCK_QUERY:
+            responses[parse_range_query(parameters)] = body.decode()
         return 200, body
 
     with (
@@ -42,6 +44,7 @@ def record_responses(recording: demo_recording.Recording, prometheus: str) -> di
         replay_environment.replay(recording, Path(directory), prometheus=proxy) as settings,
     ):
         now = replay_environment.collection_time(recording)
+        list(run_checks(config.load_settings(settings), now))
         outcomes = [*collect.run(config.load_settings(settings), now=lambda: now)]
         # A second collection starts near the end of the first, so it asks for other raw samples.
         outcomes += collect.run(config.load_settings(settings), now=lambda: now, only=("windows",))

@@ -114,8 +114,12 @@ _REGION_LABELS = ("cluster", "namespace", "stream_job", "region")
 _Row = Mapping[str, Any]
 
 
-def _milliseconds(timestamp: datetime | None) -> float:
-    return 0.0 if timestamp is None else round(timestamp.timestamp() * 1000)
+def _to_epoch_seconds(timestamp: datetime | None) -> float:
+    return 0.0 if timestamp is None else timestamp.timestamp()
+
+
+def _to_seconds(milliseconds: float | None) -> float | None:
+    return None if milliseconds is None else milliseconds / 1000
 
 
 def _state_ordinal(row: _Row) -> float | None:
@@ -125,19 +129,27 @@ def _state_ordinal(row: _Row) -> float | None:
         return None
 
 
-#: Name, description and value function of each gauge. The region operator exports the same values.
+#: Name, description and value function of each gauge. The region operator exports the times in milliseconds.
 _REGION_GAUGES: tuple[tuple[str, str, Callable[[_Row], float | None]], ...] = (
-    ("average_drain_time_milliseconds", "Mean duration of the last ten drains", lambda row: row["average_drain_ms"]),
-    ("average_reset_time_milliseconds", "Mean duration of the last ten resets", lambda row: row["average_reset_ms"]),
     (
-        "last_consistent_state_time_milliseconds",
-        "Completion time of the last drain in epoch milliseconds, or 0",
-        lambda row: _milliseconds(row["last_consistent_at"]),
+        "average_drain_time_seconds",
+        "Mean duration of the last ten drains",
+        lambda row: _to_seconds(row["average_drain_ms"]),
     ),
     (
-        "last_reset_time_milliseconds",
-        "Completion time of the last reset in epoch milliseconds, or 0",
-        lambda row: _milliseconds(row["last_reset_at"]),
+        "average_reset_time_seconds",
+        "Mean duration of the last ten resets",
+        lambda row: _to_seconds(row["average_reset_ms"]),
+    ),
+    (
+        "last_consistent_state_timestamp_seconds",
+        "Completion time of the last drain, or 0",
+        lambda row: _to_epoch_seconds(row["last_consistent_at"]),
+    ),
+    (
+        "last_reset_timestamp_seconds",
+        "Completion time of the last reset, or 0",
+        lambda row: _to_epoch_seconds(row["last_reset_at"]),
     ),
     (
         "last_completed_drain_seq_id",

@@ -164,7 +164,7 @@ _USAGE_GAUGES = (
     ("disk_bytes_per_s", "colocation_function_disk_bytes_per_second", "Disk throughput of a running activation"),
     ("activations", "colocation_function_activations", "Activations from which the function's profile was computed"),
 )
-_QUANTILES = (("p50_ms", "0.5"), ("p95_ms", "0.95"))
+_PERCENTILES = (("p50_ms", "50"), ("p95_ms", "95"))
 
 
 def function_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
@@ -183,10 +183,10 @@ def function_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     table = snapshot["latencies"]
     wanted = pc.is_in(table["function"].cast("string"), value_set=pa.array([name for _, name in names], pa.string()))
     table = table.filter(pc.and_(wanted, pc.equal(table["node"].cast("string"), "")))
-    latency_rows = iter_rows(table, [*_FUNCTION_LABELS, "node_type", *(column for column, _ in _QUANTILES)])
+    latency_rows = iter_rows(table, [*_FUNCTION_LABELS, "node_type", *(column for column, _ in _PERCENTILES)])
     selected = (row for row in latency_rows if (row["cluster"], row["function"]) in names)
-    yield latency_quantiles(islice(selected, _ROWS_PER_CHUNK))
-    yield from map(latency_quantiles, iter(lambda: list(islice(selected, _ROWS_PER_CHUNK)), []))
+    yield latency_percentiles(islice(selected, _ROWS_PER_CHUNK))
+    yield from map(latency_percentiles, iter(lambda: list(islice(selected, _ROWS_PER_CHUNK)), []))
 
 
 def profile_metrics(rows: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
@@ -203,17 +203,17 @@ def profile_metrics(rows: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
     yield classes
 
 
-def latency_quantiles(rows: Iterable[Mapping[str, Any]]) -> Metric:
+def latency_percentiles(rows: Iterable[Mapping[str, Any]]) -> Metric:
     """Return the median and 95th percentile duration per function and node type."""
     family = GaugeMetricFamily(
         "colocation_function_latency_seconds",
         "Duration of the function's activations on a node type, excluding initialisation",
-        labels=(*_FUNCTION_LABELS, "node_type", "quantile"),
+        labels=(*_FUNCTION_LABELS, "node_type", "percentile"),
     )
     for row in rows:
-        for column, quantile in _QUANTILES:
+        for column, percentile in _PERCENTILES:
             if (value := row[column]) is not None and math.isfinite(value):
-                family.add_metric((row["cluster"], row["function"], row["node_type"], quantile), value / 1000)
+                family.add_metric((row["cluster"], row["function"], row["node_type"], percentile), value / 1000)
     return family
 
 

@@ -41,7 +41,7 @@ from featurestore.store.timelines import Usage, read_usage
 from pipeline.formats import capitalize, format_number, format_share
 
 _HEADERS = ("Node", "State", "Type", "#Victims", "#Pods", "#CPUs", "#CPU requested", "#CPU now", "#Memory now")
-_CURRENT_HELP: Final = "CPU now and Memory now include processes outside pods. The map and the charts show only pods."
+_CURRENT_HELP: Final = "The current usage includes processes outside pods. The map and the charts show only pods."
 _MAX_MAPPED: Final = 24
 _POD_COLUMNS = ("node", "function", "workload", "cpu_request_cores")
 

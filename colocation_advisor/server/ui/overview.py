@@ -63,9 +63,10 @@ def render_overview(context: Context) -> Content:
                 " enter the Kubernetes namespace of its pods, such as openwhisk."
             )
             return
-        yield element("h1", "", "Nothing has been learned yet")
+        yield element("h1", "", "The results are not ready yet")
         yield note(
-            "Findings appear after colocate collect and colocate learn, which the server runs on its schedule."
+            f"They appear here as soon as the data of the cluster {context.cluster} has been collected and analysed."
+            " If no schedule does that, run colocate collect and then colocate learn."
         )
         yield element("p", "", context.link("Check the data sources", "health"))
         return

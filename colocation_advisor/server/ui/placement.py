@@ -86,7 +86,9 @@ def list_decisions(context: Context, page_size: int, **filters: str) -> Listing:
         )[:_MAX_DECISIONS]
     ]
     headers = ("Time", "Pod", "Workload", "Mode", "Outcome", "Ran on")
-    empty = "No decision was found in this range. A server that cannot read the database lists only its newest ones."
+    empty = "No decision of the webhook was found in this range."
+    if context.backend.settings.replica.writer:
+        empty += " This server is a replica, and forgets older decisions. Open this page on the writer to see them."
     return Listing("Latest decisions", headers, rows, empty, page_size)
 
 
@@ -142,6 +144,8 @@ def _describe_outcome(decision: Row) -> str:
 def _render_reasons(context: Context, document: Row) -> Content:
     """Render a recommendation in JSON form. That of a decision may be empty, if its namespace exceeded its quota."""
     sentences = [context.shorten_text(reason["sentence"]) for reason in document.get("reasons", ())]
+    nodes = [node for node in document.get("nodes", ())[:_MAX_NODES] if node.get("reasons")]
+    sentences += [context.shorten_text(f"{node['name']}: {'; '.join(node['reasons'])}") for node in nodes]
     yield bullets(sentences) if sentences else note("No reasons were recorded.")
     if skipped := document.get("skipped_rules"):
         yield element("p", "warning", f"Rules that were late or failed: {', '.join(skipped)}.")
@@ -155,14 +159,14 @@ def _render_nodes(context: Context, nodes: Sequence[RankedNode]) -> Content:
     if not nodes:
         return
     shown = nodes[:_MAX_NODES]
-    columns = tabulate_nodes(shown) | {"Why": ["; ".join(node.reasons) for node in shown]}
+    columns = tabulate_nodes(shown) | {"Main reason": [next(iter(node.reasons), "-") for node in shown]}
     links = [context.link(node.name, "node", name=node.name) for node in shown]
     texts = [map(context.shorten_text, column) for column in columns.values()]
     rows = [list(row) for row in zip(links, *texts, strict=True)]
     yield build_table("Nodes, best first", ("Node, best first", *columns), rows, len(nodes))
     yield note(
-        "The scheduler counts unrequested capacity as free, even if pods use it. Slowdowns only rank the nodes: they"
-        " assume busy neighbours, and include pods that were just admitted."
+        "The scheduler treats unrequested capacity as free, even if pods use it. A slowdown in this table assumes"
+        " that the node's pods are busy. Use it to compare the nodes, and not to predict the pod's latency."
     )
 
 

@@ -163,9 +163,9 @@ def render_workload(context: Context) -> Content:
     current = [finding for finding in (*involved, *other_causes) if finding.is_current]
     yield render_problems(as_victim, current)
     if as_victim.findings.plan and (as_of := as_victim.findings.plan_as_of):
-        yield note(f"The fixes and the advice hold as of {format_time(as_of)}.")
+        yield note(f"The fixes are for the cluster as it was at {format_time(as_of)}.")
     if as_victim.explained and (to_others := [pair for pair in caused if pair.is_current and pair.victim != name]):
-        yield note("Its harm to other workloads is counted in whole hours, and shown with its present state.")
+        yield note("It also harmed other workloads. Their figures cover whole hours, and not only this range.")
         yield render_problems(context, to_others)
     yield from render_risks(context, [risk for risk in context.findings.risks if risk.workload == name])
     yield element("div", "columns", *render_workload_usage(context, name))
@@ -195,7 +195,7 @@ def _explain_range(context: Context, name: str) -> tuple[Context, list[Element]]
     try:
         context = context.explain_workload(name)
     except ColocationError:
-        return context, [note("The stored latency cannot be read, so the harm is counted in whole hours.")]
+        return context, [note("The stored latency cannot be read, so the figures below cover whole hours.")]
     breakdown = context.findings.breakdown
     assert breakdown is not None
     names = shorten_names(context.findings) | dict(context.names)

@@ -349,7 +349,7 @@ def _blame_crowding(evidence: ShortageEvidence) -> Blame | None:
     return Blame(Cause.OVERCOMMITTED_NODE, reason, crowd=crowd[:_MAX_CROWD])
 
 
-#: The first rule that returns a result applies. ``docs/explanation/incidents.md`` has an example for each.
+#: The first rule that returns a result applies.
 RULES: Final[dict[str, Callable[[ShortageEvidence], Blame | None]]] = {
     "own replicas": _blame_own_replicas,
     "own usage": _blame_own_usage,

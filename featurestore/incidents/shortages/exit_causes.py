@@ -185,7 +185,7 @@ def _blame_lost_node(evidence: ExitEvidence) -> ExitCause | None:
     return ExitCause(Cause.LOST_NODE, "The node stopped reporting, and its last samples do not show why.")
 
 
-#: The first rule that returns a result applies. ``docs/explanation/incidents.md`` has an example for each.
+#: The first rule that returns a result applies.
 RULES: Final[dict[str, Callable[[ExitEvidence], ExitCause | None]]] = {
     "removal": _blame_removal,
     "lack of memory": _blame_lack_of_memory,

@@ -9,10 +9,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
+import yaml
 from scipy import stats
 
 from colocation_advisor.cli import main
-from colocation_advisor.demo import output, replay_environment, run, service_scan
+from colocation_advisor.demo import generated_functions, output, replay_environment, run, service_scan
 from colocation_advisor.demo import recording as demo_recording
 from colocation_advisor.demo.results import (
     DemoResult,
@@ -23,6 +24,7 @@ from colocation_advisor.demo.results import (
 )
 from colocation_advisor.scanner.result import ScanResult
 from jobs import config
+from jobs.runtime.json_conversion import to_jsonable
 from pipeline.errors import BadInput
 
 _SWAP = ("shop/thumbnail", "shop/lookup")
@@ -66,22 +68,46 @@ def result(demo_run: DemoRun) -> DemoResult:
     return demo_run.result
 
 
-def test_output_shows_every_part_in_75_lines(demo_run: DemoRun) -> None:
+def test_output_shows_every_part_in_90_lines(demo_run: DemoRun) -> None:
     text, _, result = demo_run
     lines = text.splitlines()
-    assert len(lines) <= 75
+    assert len(lines) <= 90
     assert max(map(len, lines)) <= 100
-    sources = re.findall(r"^\d\. .*\((recorded|example)", text, re.MULTILINE)
-    assert sources == 4 * ["recorded"] + 4 * ["example"] + ["recorded"]
+    sources = re.findall(r"^\d+\. .*\((recorded|generated)", text, re.MULTILINE)
+    assert sources == ["recorded", "generated", *3 * ["recorded"], *4 * ["generated"], *2 * ["recorded"]]
     assert f"Best node:   {result.recommendation.nodes[0].name}" in text
     assert re.search(r"Patch: +avoid the pods of .*shop/transcode", text)
-    assert "fwall fits on edge with score 9; optional hardware: nvidia.com/gpu 1" in text
+    assert "fwall fits on edge, with its optional nvidia.com/gpu 1" in text
     assert re.search(r"PE 1: .*with PE 0; apart from PE 2", text)
     assert set(re.findall(r"data-web-\d on (ssd-.), logs-web-\d on \1", text)) == {
         "ssd-a",
         "ssd-c",
     }  # ssd-b is too full.
     assert "processing > draining > processing > unhealthy > resetting > processing" in text
+
+
+def test_output_follows_the_calls_to_the_culprit_and_warns_of_the_release(demo_run: DemoRun) -> None:
+    text = " ".join(demo_run.output.split())
+    assert re.search("shop/web → shop/api → data/postgres, which reports/export", text)
+    assert re.search("Risky: shop/cache .* node-1 .*batch/importer", text)
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/explanation/calls.md"])
+def test_the_documents_quote_the_output(page: str, demo_run: DemoRun, repository: Path) -> None:
+    quotes = re.findall(r"```text\n(.*?)```", (repository / page).read_text(encoding="utf-8"), re.DOTALL)
+    parts = [" ".join(part.split()) for quote in quotes for part in quote.split("...")]
+    assert parts
+    assert [part for part in parts if part not in " ".join(demo_run.output.split())] == []
+
+
+def test_the_readme_quotes_the_affinity(result: DemoResult, repository: Path) -> None:
+    def list_expressions(affinity: Any) -> list[Any]:
+        terms = affinity["podAntiAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
+        return [each for term in terms for each in term["podAffinityTerm"]["labelSelector"]["matchExpressions"]]
+
+    [quote] = re.findall(r"```yaml\n(.*?)```", (repository / "README.md").read_text(encoding="utf-8"), re.DOTALL)
+    actual = list_expressions(to_jsonable(result.recommendation.affinity))
+    assert [each for each in list_expressions(yaml.safe_load(quote)) if each not in actual] == []
 
 
 def test_output_goes_from_harm_to_a_proven_fix(demo_run: DemoRun) -> None:
@@ -134,7 +160,7 @@ def test_every_source_is_collected(result: DemoResult) -> None:
 
 def test_strong_pairs_are_found_and_every_activation_has_its_node(result: DemoResult) -> None:
     assert count_detections(result.pairs, 0.05) == (3, 3, 0, 1)
-    assert result.snapshot.attribution["recorded"]["logged"] == len(result.recording.activations)
+    assert result.snapshot.attribution["functions"]["logged"] == len(result.recording.activations)
 
 
 def test_harmless_pair_is_not_flagged(result: DemoResult) -> None:
@@ -194,6 +220,20 @@ def test_only_functions_that_compute_have_a_dominant_resource(result: DemoResult
     }
     assert {name: measured[name]["dominant"] for name in expected} == expected
     assert {row["disk"] for row in measured.values()} == {""}, "the recording has no disk series"
+
+
+@pytest.mark.slow
+def test_the_classifier_finds_the_rare_encoders_as_the_tutorial_says(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    generated_functions.write_load(tmp_path)
+    monkeypatch.chdir(tmp_path)
+    for kind in ("activations", "profiles"):
+        assert main(["import", kind, f"{kind}.csv", "--cluster", "generated"]) == 0
+    assert main(["learn"]) == 0
+    assert "87 % for noisy" in " ".join(capsys.readouterr().out.split())
+    assert main(["workloads", "--class", "noisy"]) == 0
+    assert re.findall(r"generated/(\w+)-\d+ +noisy \(predicted", capsys.readouterr().out) == 15 * ["encoder"]
 
 
 @pytest.mark.slow

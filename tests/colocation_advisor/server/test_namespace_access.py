@@ -322,6 +322,8 @@ def test_a_range_selects_its_hours(client: httpx.Client) -> None:
         ("since=2999-01-01", {}, 400, "in the future"),
         ("until=2020-01-01", {}, 400, "begins at 2026-02-22"),
         ("until=0001-01-01", {}, 400, "older than the history"),
+        ("since=0001-01-01", {}, 400, "before 1970"),
+        ("since=700000d", {}, 400, "before 1970"),
         ("since=soon", {}, 400, "not a time"),
         ("namespace=secret-a", {}, 403, "lacks the permission"),
         ("namespace=secret-a&namespace=shop", {}, 400, "repeated"),

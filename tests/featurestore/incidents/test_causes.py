@@ -1,4 +1,4 @@
-"""Each cause needs its own evidence. The examples are those of ``docs/explanation/incidents.md``."""
+"""Each cause needs its own evidence."""
 
 import math
 from dataclasses import replace

@@ -1,5 +1,7 @@
 """Test the interference profiles against worked cases."""
 
+import re
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -188,4 +190,4 @@ def test_reports_the_cross_validated_accuracy():
     _, skill = build_interference_profiles(
         table("pairs", pairs), table("window_pairs", ()), table("functions", functions)
     )
-    assert describe_classifier(skill).endswith("noisy 95 % of 40, sensitive 95 % of 40.")
+    assert re.findall(r"95 % for (\w+) \(tested on 40 ", describe_classifier(skill)) == ["noisy", "sensitive"]

@@ -49,14 +49,14 @@ def test_latency_is_exported_by_node_type_in_seconds() -> None:
         for (metric, labels), value in samples(function_metrics(SNAPSHOT, 3)).items()
         if metric == "colocation_function_latency_seconds" and ("function", "guest/c") in labels
     }
-    by_type_and_quantile = {
-        (dict(labels)["node_type"], dict(labels)["quantile"]): value for labels, value in latency.items()
+    by_type_and_percentile = {
+        (dict(labels)["node_type"], dict(labels)["percentile"]): value for labels, value in latency.items()
     }
-    assert by_type_and_quantile == {
-        ("t1", "0.5"): 0.04,
-        ("t1", "0.95"): 0.12,
-        ("t2", "0.5"): 0.08,
-        ("t2", "0.95"): 0.24,
+    assert by_type_and_percentile == {
+        ("t1", "50"): 0.04,
+        ("t1", "95"): 0.12,
+        ("t2", "50"): 0.08,
+        ("t2", "95"): 0.24,
     }
 
 

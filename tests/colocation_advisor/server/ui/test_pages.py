@@ -164,10 +164,10 @@ def test_action_is_shown_with_its_victim(
 def test_empty_store_is_explained(client: httpx.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(BACKEND, "snapshot", empty_snapshot(UNTIL))
     for page, text in {
-        "overview": "Nothing has been learned yet",
+        "overview": "The results are not ready yet",
         "workloads": "after the first training",
         "nodes": "No node has been collected",
-        "placement": "No decision was found",
+        "placement": "No decision of the webhook was found",
         "requirements": "No hardware intent",
         "health": "Nothing has been collected",
     }.items():

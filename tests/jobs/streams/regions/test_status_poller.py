@@ -82,10 +82,10 @@ def test_metrics_include_all_nine_region_gauges(tmp_path: Path) -> None:
         if sample.labels == {"cluster": "c1", "namespace": "streams", "stream_job": "j", "region": "3"}
     }
     assert values == {
-        "colocation_region_average_drain_time_milliseconds": 1200,
-        "colocation_region_average_reset_time_milliseconds": 300,
-        "colocation_region_last_consistent_state_time_milliseconds": 1772323200000,
-        "colocation_region_last_reset_time_milliseconds": 0,
+        "colocation_region_average_drain_time_seconds": 1.2,
+        "colocation_region_average_reset_time_seconds": 0.3,
+        "colocation_region_last_consistent_state_timestamp_seconds": 1772323200,
+        "colocation_region_last_reset_timestamp_seconds": 0,
         "colocation_region_last_completed_drain_seq_id": 7,
         "colocation_region_last_completed_reset_seq_id": 6,
         "colocation_region_state": 4,
