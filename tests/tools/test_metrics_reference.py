@@ -7,7 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from colocation_advisor.server.metrics.exposition import MetricsExporter
@@ -59,7 +59,6 @@ def test_promtool_has_no_complaint_about_any_metric() -> None:
         labels = dict.fromkeys(getattr(family, "_labelnames", ()), "1")
         suffix = "_count" if family.type == "histogram" else ""
         family.add_sample(docgen_metrics.name(family) + suffix, labels, 1)
-    registry = CollectorRegistry()
-    registry.register(SimpleNamespace(collect=lambda: families))
-    result = subprocess.run(["promtool", "check", "metrics"], input=generate_latest(registry), capture_output=True)
+    page = generate_latest(SimpleNamespace(collect=lambda: families))
+    result = subprocess.run(["promtool", "check", "metrics"], input=page, capture_output=True)
     assert (result.returncode, result.stderr.decode()) == (0, "")

@@ -42,12 +42,8 @@ def test_only_tables_use_thousands_separators() -> None:
     row = [{"rows": 1_234_567, "share": 0.25, "well": True}]
     assert "1,234,567" in render_rows(tuple(row[0]), row, Format.table)
     assert render_rows(tuple(row[0]), row, Format.csv) == "rows,share,well\n1234567,0.25,true\n"
-    assert (
-        _format_counts({"none": 1_234_567.0, "given": 0.0, "skew_max_ms": 1.5}, ",")
-        == "none 1,234,567, skew_max_ms 1.5"
-    )
-    assert _format_counts({"none": 1_234_567.0}, "") == "none 1234567"
-    assert _format_counts({"usable": 1_234_566.9}, ",") == "usable 1,234,567"
+    assert _format_counts({"none": 1_234_567.0, "given": 0.0, "skew_max_ms": 1.5}) == "none 1234567, skew_max_ms 1.5"
+    assert _format_counts({"usable": 1_234_566.9}) == "usable 1234567"
 
 
 WITH_CLUSTER = [

@@ -14,9 +14,11 @@ from colocation_advisor.doctor import check_runner
 from featurestore.registry import snapshot_file
 from featurestore.store import queries
 from featurestore.store.database import Store
+from featurestore.store.ingest import ingest
 from jobs.config import ClusterSettings, ReplicaSettings, Settings
 from jobs.history import importing
 from pipeline.errors import CorruptFileError
+from pipeline.records import Batch
 from tests.support.history import ingest_history, simulate_history
 from tests.support.snapshots import snapshot
 
@@ -41,6 +43,17 @@ def _verdicts(settings: Settings) -> dict[tuple[str, str, str], tuple[str, str, 
         (finding.cluster, finding.source, finding.check): (finding.verdict, finding.said, finding.fix)
         for finding in findings
     }
+
+
+def test_overdue_sources_share_one_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    settings = Settings(clusters=[ClusterSettings(name="c")])
+    earlier = NOW - timedelta(hours=2)
+    for source in ("usage", "windows"):
+        batch = Batch(source, watermark=earlier)
+        ingest(Store(settings.store.path), "c", batch, collected=earlier, overlap=timedelta(0))
+    [warning] = [each for each in check_runner.run_checks(settings, NOW) if each.fix == "run colocate collect"]
+    assert warning.said.endswith("10:00 UTC: usage, windows")
 
 
 CLUSTERS = ("", "settings", "clusters")
