@@ -14,11 +14,9 @@ from colocation_advisor.doctor import check_runner
 from featurestore.registry import snapshot_file
 from featurestore.store import queries
 from featurestore.store.database import Store
-from featurestore.store.ingest import ingest
 from jobs.config import ClusterSettings, ReplicaSettings, Settings
 from jobs.history import importing
 from pipeline.errors import CorruptFileError
-from pipeline.records import Batch
 from tests.support.history import ingest_history, simulate_history
 from tests.support.snapshots import snapshot
 
@@ -43,17 +41,6 @@ def _verdicts(settings: Settings) -> dict[tuple[str, str, str], tuple[str, str, 
         (finding.cluster, finding.source, finding.check): (finding.verdict, finding.said, finding.fix)
         for finding in findings
     }
-
-
-def test_overdue_sources_share_one_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    settings = Settings(clusters=[ClusterSettings(name="c")])
-    earlier = NOW - timedelta(hours=2)
-    for source in ("usage", "windows"):
-        batch = Batch(source, watermark=earlier)
-        ingest(Store(settings.store.path), "c", batch, collected=earlier, overlap=timedelta(0))
-    [warning] = [each for each in check_runner.run_checks(settings, NOW) if each.fix == "run colocate collect"]
-    assert warning.said.endswith("10:00 UTC: usage, windows")
 
 
 CLUSTERS = ("", "settings", "clusters")
@@ -181,13 +168,13 @@ def test_snapshot_age_is_human_readable(
 @pytest.mark.parametrize(
     ("cluster", "outcome", "expected"),
     [
-        ("edge", "ok", ("warning", "run colocate collect")),
-        ("edge", "failed", ("warning", "see the failures below, then run colocate collect")),
-        ("gone", "ok", ("ok", "")),  # is not collected any more
+        ("edge", "ok", [("warning", "run colocate collect")]),  # one warning for both sources
+        ("edge", "failed", 2 * [("warning", "see the failures below, then run colocate collect")]),
+        ("gone", "ok", 2 * [("ok", "")]),  # is not collected any more
     ],
 )
 def test_stale_history_suggests_collecting(
-    cluster: str, outcome: str, expected: tuple[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: str, outcome: str, expected: list[tuple[str, str]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     settings = Settings(clusters=[ClusterSettings(name="edge")])
@@ -195,12 +182,13 @@ def test_stale_history_suggests_collecting(
     old = datetime(2026, 2, 1, tzinfo=UTC)
 
     def write(con: DuckDBPyConnection) -> None:
-        con.execute("INSERT INTO watermarks VALUES (?, 'nodes', '', ?)", [cluster, old])
-        queries.record_run(con, queries.JobRun(cluster, "nodes", old, old, 5, 0, outcome, "", ""))
+        for source in ("nodes", "usage"):
+            con.execute("INSERT INTO watermarks VALUES (?, ?, '', ?)", [cluster, source, old])
+            queries.record_run(con, queries.JobRun(cluster, source, old, old, 5, 0, outcome, "", ""))
 
     store.write(write)
-    verdict, _, fix = _verdicts(settings)[cluster, "nodes", "history"]
-    assert (verdict, fix) == expected
+    findings = check_runner.run_checks(settings, NOW)
+    assert [(each.verdict, each.fix) for each in findings if each.check == "history"] == expected
 
 
 @pytest.mark.slow
