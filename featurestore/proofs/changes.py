@@ -216,7 +216,10 @@ def select_changes(finding: Finding, changes: Sequence[KnownChange], since: date
     selected = []
     for change in own:
         role = roles.get(change.target, "")
-        if not is_undone(change, own) and not (role == "victim" and change.kind is ChangeKind.REMOVAL):
+        is_futile = role == "victim" and change.kind is ChangeKind.REMOVAL
+        if change.kind is ChangeKind.SCALING:
+            is_futile = not _may_help(_REPLICAS, *change.values[_REPLICAS], role, finding)
+        if not (is_futile or is_undone(change, own)):
             selected.append(_describe(change, role, finding))
     return selected
 

@@ -1,7 +1,7 @@
 """Choose the change against which each finding is tested, and remember what the plan had promised for it."""
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
@@ -93,12 +93,14 @@ class Prover:
         memory: The present changes and settings, with the earlier proofs and chosen fixes.
         find_remedy: Reads the remedies that are in place.
         has_api: Whether it can see the cluster's objects.
+        unfelt: The IDs of the findings whose harm is too small to notice. Only deliberate changes are tested for them.
     """
 
     tests: FixTests
     memory: Memory
     find_remedy: FindRemedy
     has_api: bool
+    unfelt: Collection[str] = ()
 
     def add_proofs(self, findings: Findings) -> Findings:
         """Give the findings their proofs. Inherited delay gets that of its origin."""
@@ -137,7 +139,8 @@ class Prover:
         if remedy:
             known = _add_remedy(known, remedy, last_harm, earlier)
         deliberate = [each for each in known if each.is_deliberate][-_MAX_ATTEMPTS:]
-        others = [each for each in known if not each.is_deliberate]
+        is_worth_testing = finding.id not in self.unfelt or finding.before or earlier
+        others = [each for each in known if is_worth_testing and not each.is_deliberate]
         if last_harm:
             others = sorted(others, key=lambda each: abs(each.at - last_harm))[:_MAX_ATTEMPTS]
         candidates = deliberate + sorted(others, key=lambda each: each.at)
@@ -166,6 +169,12 @@ class Prover:
         same = earlier if earlier and _is_same(change, earlier.change) else None
         if same and same.change.is_remedy and not change.is_remedy and (same.reliefs or not self.has_api):
             change = same.change
+        awaited = earlier if earlier and (same or earlier.verdict is FixVerdict.TOO_EARLY) else None
+        promise = (awaited.promise if awaited else None) or self._find_promise(finding, change, is_new=not same)
+        is_attempt = change.is_deliberate or promise is not None
+        has_ended_harm = course.last_seen is None or course.last_seen <= change.at + ROLLOUT
+        if change.kind is ChangeKind.REVISION and not (is_attempt or has_ended_harm or same):
+            return None
         before = same.before if same else None
         if before is None:
             # The harm is that under the last settings that had any.
@@ -175,18 +184,17 @@ class Prover:
         if before is None and not same and course.first_seen and course.first_seen > change.at + ROLLOUT:
             return None
         before = before or finding.before
-        has_moved = any(each.kind is ChangeKind.MOVE and each.at >= change.at - ROLLOUT for each in known)
-        proof = test.run(change, before, has_moved=has_moved, earlier=same)
-        awaited = earlier if earlier and (same or earlier.verdict is FixVerdict.TOO_EARLY) else None
-        promise = (awaited.promise if awaited else None) or self._find_promise(finding, change, is_new=not same)
-        is_attempt = change.is_deliberate or promise is not None
         # Without a culprit, the load can be present for days without harm, so a calm says little.
         may_be_luck = not (change.is_remedy or (is_attempt and finding.subject.aggressor))
         if may_be_luck and (before is None or before.has_ended) and not same:
             return None
-        has_result = proof.verdict is FixVerdict.FIXED
-        if change.kind is not ChangeKind.REVISION:
-            has_result = proof.verdict is not FixVerdict.TOO_EARLY
+        has_moved = any(each.kind is ChangeKind.MOVE and each.at >= change.at - ROLLOUT for each in known)
+        proof = test.run(change, before, has_moved=has_moved, earlier=same)
+        # A cluster makes the other changes all the time, so some of them precede a calm by chance.
+        if proof.verdict is FixVerdict.FIXED:
+            has_result = has_ended_harm or (same is not None and same.verdict is FixVerdict.FIXED)
+        else:
+            has_result = proof.verdict is not FixVerdict.TOO_EARLY and change.kind is not ChangeKind.REVISION
         return replace(proof, promise=promise) if is_attempt or has_result else None
 
     def _find_promise(self, finding: Finding, change: KnownChange, *, is_new: bool) -> Promise | None:

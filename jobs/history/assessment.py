@@ -171,9 +171,8 @@ def complete_findings(
     tests = FixTests(findings, courses, evidence.loss, evidence.incidents, history.measurements)
     memory = _update_changes(memory, state, history, earlier.until)
     findings = replace(findings, changes=memory.changes, settings=memory.settings)
-    findings = Prover(tests, memory, partial(known_changes.find_remedy, state), cluster is not None).add_proofs(
-        findings
-    )
+    prover = Prover(tests, memory, partial(known_changes.find_remedy, state), cluster is not None, unfelt)
+    findings = prover.add_proofs(findings)
     if options.alerting is None:
         findings = tests.add_references(findings)
 
