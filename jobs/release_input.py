@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final, Literal, NamedTuple
 
 import msgspec
 
+from featurestore.records.risks import Answer
 from jobs.disks import inputs
 from jobs.disks.inputs import PodInput
 from jobs.runtime.manifest_pods import is_other_kind
@@ -161,6 +162,7 @@ class UncheckedObject(msgspec.Struct, frozen=True):
     kind: str
     namespace: str
     name: str
+    answer: str = Answer.UNKNOWN.value
     reason: str = "not checked: an operator may make pods from this custom resource"
 
 

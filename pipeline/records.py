@@ -37,6 +37,7 @@ class Node(msgspec.Struct, frozen=True):
         capacity: Amount of each resource, including extended resources, in cores, bytes or items.
         allocatable: Amount of each resource that is available to pods, in the same units.
         kernel: Operating system kernel release, or None if the node does not report it.
+        os_image: The same for the name of its operating system's image.
     """
 
     name: str
@@ -56,6 +57,7 @@ class Node(msgspec.Struct, frozen=True):
     network_bytes_per_s: float | None = None
     kernel: str | None = None
     created: datetime | None = None
+    os_image: str | None = None
 
 
 class Requirement(msgspec.Struct, frozen=True, gc=False):

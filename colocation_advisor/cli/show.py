@@ -66,7 +66,8 @@ _DECISION_COLUMNS = ("at", "namespace", "pod", "mode", "outcome", "node", "clust
 #: These are left out, in this order, if long names leave no room for them.
 _OPTIONAL_COLUMNS = ("p50_ms", "disk", "network", "memory", "cpu", "low", "high", "status", "mode")
 _PAIRS_LEGEND = (
-    "slowdown: extra latency of the victim while the culprit is busy on its node.\nlow, high: its 90 % interval."
+    "slowdown: the possible extra latency of the victim while the culprit is fully busy on its node. For the harm"
+    " that it actually did, see colocate findings.\nlow, high: its 90 % interval."
 )
 _P95_LEGEND = "slowdown_p95: the slowdown of the victim's 95th percentile of latency."
 #: Legend lines for values of signal, status and verdict. They are printed if these occur.

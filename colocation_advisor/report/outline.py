@@ -86,7 +86,7 @@ class Extent:
     incidents: int = 0
     risks: int = 1
     notes: int = 0
-    first_action: Detail = Detail.TITLE
+    first_action: Detail = Detail.GAIN_AND_COST
     second_action: Detail | None = None
     third_action: Detail | None = None
 
@@ -110,7 +110,7 @@ def outline_summary(findings: Findings, extent: Extent, rows: int, report_hint: 
         _outline_baseline(findings, names, rows),
         plan,
         outline_incidents(findings, names, extent.incidents, is_brief=True),
-        outline_scope(findings, names, names_unchecked=not problems),
+        outline_scope(findings, names, names_unchecked=not problems, is_brief=True),
         _outline_notes(findings.notes[: extent.notes]),
         _outline_omissions(findings, len(plan.blocks), extent.notes, report_hint),
     )
@@ -163,9 +163,11 @@ def _tabulate(title: str, headers: Sequence[str], rows: Sequence[Sequence[str]],
 
 
 def outline_edits(plan: Sequence[Action], problems: Sequence[ProblemCard], names: Names, limit: int) -> Section:
-    """Tabulate what the fixes of some problems set. The table has room for `limit` fixes of the usual size."""
-    actions = [card.action for card in problems if card.action]
-    return Section(EDITS_TITLE, list(tabulate_edits(actions, names, _EDITS_PER_FIX * limit, plan)))
+    """Tabulate what the steps of some problems set. The table has room for `limit` fixes of the usual size."""
+    steps = [step for card in problems for step in (card.action, card.fallback) if step]
+    ranks = {rank for step in steps for rank in (step.rank, *step.requires)}
+    actions = [action for action in plan if action.rank in ranks]
+    return Section(EDITS_TITLE, list(tabulate_edits(actions, names, _EDITS_PER_FIX * limit)))
 
 
 def outline_risks(
@@ -189,8 +191,8 @@ def _outline_blind_spots(findings: Findings) -> Section | None:
     return Section("", [Paragraph(text)]) if text else None
 
 
-def outline_scope(findings: Findings, names: Names, *, names_unchecked: bool) -> Section:
-    """Say what was checked, and what the background cost. Optionally name the workloads that could not be checked."""
+def outline_scope(findings: Findings, names: Names, *, names_unchecked: bool, is_brief: bool = False) -> Section:
+    """Say what was checked, and what the background is. Optionally name the workloads that could not be checked."""
     blocks = []
     if findings.workloads:
         blocks.append(Paragraph(wording.describe_scope(findings)))
@@ -202,7 +204,7 @@ def outline_scope(findings: Findings, names: Names, *, names_unchecked: bool) ->
         blocks.append(Paragraph(wording.describe_coverage(findings.coverage)))
     if names_unchecked and findings.workloads:
         blocks += map(Paragraph, wording.describe_unchecked(findings, names))
-    if background := wording.describe_background(findings, names):
+    if background := wording.describe_background(findings, names, is_brief=is_brief):
         blocks.append(Paragraph(background))
     if throttling := wording.describe_throttled_waiting(findings, names):
         blocks.append(Paragraph(throttling))

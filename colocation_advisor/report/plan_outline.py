@@ -1,6 +1,6 @@
 """Outline an action of the plan. It shows all of its changes, in order and after its warnings, or none of them."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from enum import IntEnum, auto
 from itertools import takewhile
 from typing import Final
@@ -54,8 +54,12 @@ def outline_action(action: Action, names: Names, detail: Detail, days: float) ->
         shows_risks = detail is Detail.GAIN_AND_COST
         if shows_risks:
             blocks += _describe_risks(action)
-        if action.changes:
+        if shows_risks and not action.is_fix:  # The first note says why there is no change.
+            blocks += [Item("Note", note) for note in action.notes[:1]]
+        if action.changes and (shows_risks or action.risks):
             blocks.append(_refer_to_changes(action, hidden_risks=0 if shows_risks else len(action.risks)))
+    if action.proposals and Detail.TITLE < detail < Detail.EVERYTHING:
+        blocks.append(Item("How", "The whole report has the patch for the owner to review."))
     if detail is Detail.EVERYTHING:
         blocks += _describe_undo(action.changes)
         blocks += [Item("Rejected", reason) for reason in action.rejected]
@@ -88,22 +92,15 @@ def outline_action_page(action: Action, names: Names, days: float) -> list[Secti
     return [Section("", blocks), *sections]
 
 
-def tabulate_edits(
-    actions: Iterable[Action], names: Names, limit: int | None = None, plan: Iterable[Action] = ()
-) -> Iterator[Table]:
-    """Yield a table of at most `limit` of the fields that some actions set, unless they set none.
-
-    Each action starts from the result of the earlier ones in the `plan`, so the first has a field's present value.
-    """
-    present: dict[tuple[str, str], str] = {}
-    for edit in (edit for action in plan for edit in action.list_edits()):
-        present.setdefault((edit.workload, edit.field), edit.old)
-    rows = []
-    for edit in dict.fromkeys(edit for action in actions for edit in action.list_edits()):
-        old = present.get((edit.workload, edit.field), edit.old)
-        rows.append((names.get(edit.workload, edit.workload), edit.field, old, edit.new))
+def tabulate_edits(actions: Sequence[Action], names: Names, limit: int | None = None) -> Iterator[Table]:
+    """Yield a table of at most `limit` of the fields that some actions set, unless they set none."""
+    rows = [
+        (str(action.rank), names.get(edit.workload, edit.workload), edit.field, edit.old, edit.new)
+        for action in actions
+        for edit in action.list_edits()
+    ]
     if rows:
-        yield Table(EDITS_TITLE, ("Workload", "Field", "Old value", "New value"), rows[:limit], len(rows))
+        yield Table(EDITS_TITLE, ("Step", "Workload", "Field", "Old value", "New value"), rows[:limit], len(rows))
 
 
 def _describe_reason(action: Action) -> Item:
@@ -171,8 +168,10 @@ def _describe_gain(action: Action, detail: Detail, days: float) -> Iterator[Item
     if gain := format_gain(action, days):
         text = f"Removes about {gain}."
         if action.options and (latency_gain := action.options[0].latency_gain):
-            text += f" The services' mean latency falls by about {format_share(latency_gain)}."
+            text += f" Averaged over all services and hours, latency falls by about {format_share(latency_gain)}."
         yield Item("Gain", text)
+    elif action.gain_note and (action.is_fix or action.rank == 1):
+        yield Item("Gain", action.gain_note)
     if action.findings and detail is Detail.EVERYTHING:
         yield Item("Findings", wording.format_ranks(action.findings))
 
@@ -244,7 +243,8 @@ def _summarize_change(change: Change, names: Names) -> str:
 
 def _refer_to_changes(action: Action, hidden_risks: int) -> Item:
     risks = f", and {count_noun(hidden_risks, 'risk')} to read first" if hidden_risks else ""
-    text = f"The whole report shows the {count_noun(len(action.changes), 'change')} to make{risks}."
+    means = "commands" if any(change.command for change in action.changes) else "details"
+    text = f"The whole report has the {means}{risks}."
     managers = {change.manager for change in action.changes if change.manager}
     if managers:
         text += f" This involves {join_names(sorted(managers), _MAX_MANAGERS)}."

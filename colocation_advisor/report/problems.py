@@ -10,9 +10,9 @@ from colocation_advisor.report.blocks import Item, ProblemCard
 from featurestore.findings.acceptance import list_accepted
 from featurestore.problems.titles import (
     advise_on_place,
+    advise_on_service,
     describe_callers,
     describe_consequences,
-    describe_impact,
 )
 from featurestore.records.finding_parts import Action, FindingState, Severity
 from featurestore.records.findings import Dependency, Finding, Findings, Unexplained
@@ -62,16 +62,18 @@ def outline_problems(
         status += _describe_later_harm(typical, others, findings.until)
         if until := accepted.get(worst.subject):
             status += f", accepted until {until}"
-        step = None if problem.action is None else findings.plan[problem.action]
+        step = None if problem.action is None or problem.is_background else findings.plan[problem.action]
         members = [by_id[name] for name in problem.findings]
         sentences = (describe(problem, members, names) for describe in (describe_callers, describe_consequences))
         consequence = " ".join(filter(None, sentences))
         origin = by_id.get(worst.linked_id, worst) if isinstance(worst, Dependency) else worst
         remedy = _describe_remedy(origin, step, has_planned_problem=worst.problem_id in planned)
+        if problem.is_background and origin.needs_action:
+            remedy = Item("Fix", "None is needed for so little harm.")
         if isinstance(origin, Dependency) and problem.is_background and not origin.linked_id:
             remedy = Item("Advice", advise_on_place(names[origin.path[-1]], origin.fact))
         if isinstance(origin, Unexplained) and problem.is_background:
-            remedy = Item("Advice", advise_on_place(names[origin.victim], origin.fact))
+            remedy = Item("Advice", advise_on_service(names[origin.victim], origin.fact))
         if origin.receipt and not step:
             remedy = Item(remedy.label, remedy.text + _describe_callers_gain(origin, members, names))
         if step and worst.is_consequence:
@@ -81,8 +83,6 @@ def outline_problems(
             subject = join_workloads(first.culprits or first.victims, names, 1)
             remedy = Item(remedy.label, f"The same as for {subject} above.")
         status += "."
-        if (impact := describe_impact(worst)) and impact not in problem.title and not worst.is_solved:
-            status += f" Impact: {impact}."
         status += _describe_attempt([worst, *others], names, findings.until)
         fallback = _find_fallback(step, origin, findings.plan) if step else None
         cards.append(ProblemCard(problem, worst, status, consequence, remedy, step, fallback))

@@ -56,7 +56,6 @@ _ADDITIONS: Final[tuple[dict[str, Any], ...]] = (
     {"second_action": Detail.TITLE},
     {"third_action": Detail.TITLE},
     *({"problems": count} for count in (5, 7)),
-    {"first_action": Detail.GAIN_AND_COST},
     {"first_action": Detail.CHANGES},
     {"second_action": Detail.GAIN_AND_COST},
     {"third_action": Detail.GAIN_AND_COST},

@@ -136,8 +136,11 @@ def describe_accounts(findings: Findings) -> str:
     return f"In this period, sharing nodes cost {', and '.join(costs)}.{explanation}"
 
 
-def describe_background(findings: Findings, names: Names) -> str:
-    """Give the cost of the harm that is too small for a problem, and its three largest contributors, or return ""."""
+def describe_background(findings: Findings, names: Names, *, is_brief: bool = False) -> str:
+    """Name the three largest contributors to the harm that is too small for a problem, or return "".
+
+    The brief form has no costs, because a sum over all requests cannot be compared with the figures of a problem.
+    """
     background = [each for each in findings.background if not (each.is_withdrawn or _repeats_delay(each))]
     has_latency = any(finding.request_s for finding in background)
     costs = defaultdict[str, float](float)
@@ -148,6 +151,9 @@ def describe_background(findings: Findings, names: Names) -> str:
     largest = sorted(filter(costs.get, costs), key=lambda label: -costs[label])[:3]
     if not largest:
         return ""
+    if is_brief:
+        measure = "delay" if has_latency else "waiting"
+        return f"Background, too small to list: some {measure} from {', '.join(largest)}."
     measure = "delay over all requests" if has_latency else "waiting over all pods"
     parts = ", ".join(f"{label} ({format_lost(costs[label])})" for label in largest)
     return f"Background, too small to list: {format_lost(sum(costs.values()))} of {measure}, most from {parts}."

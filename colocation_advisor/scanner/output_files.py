@@ -123,7 +123,7 @@ def locate_proposals(directory: Path) -> Path:
 
 
 def write_proposals(findings: Findings, directory: Path) -> list[Path]:
-    """Like `write_patches`, for the patches that the culprits' owners review. Without any, nothing is created."""
+    """Like `write_patches`, for the patches that the workloads' owners review. Without any, nothing is created."""
     files: list[Path] = []
     for action in findings.plan:
         if any(change.patch for change in action.proposals):

@@ -22,11 +22,12 @@ from featurestore.arrow_conversion import to_codes, to_floats, to_mask
 from featurestore.findings.loss_rows import index_subjects, select_causes
 from featurestore.numeric.minutes import MINUTES_PER_HOUR, MinuteIndex, flag_lasting
 from featurestore.records.causes import CAUSES, Cause
-from featurestore.records.finding_parts import Severity
+from featurestore.records.finding_parts import Severity, WorstTimes
 from featurestore.records.findings import CpuLimit, Finding, Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import Remainder
 from featurestore.records.impact import IMPACT, Spell
 from featurestore.records.verdicts import PRESSURES
+from pipeline.formats import format_duration, format_two_digits
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
 
@@ -78,6 +79,9 @@ class _UsualTime:
     def look_up(self, minutes: Ints) -> Floats:
         return self._seconds[minutes - self._first]
 
+    def count_requests(self, minutes: Ints) -> float:
+        return 0.0 if self._requests is None else float(np.diff(self._requests)[minutes - self._first].sum())
+
     def find_hours(self, minutes: Ints) -> tuple[Ints, Ints, Floats]:
         """Return the start, the end and the usual time of the hour that ends with each minute.
 
@@ -107,6 +111,7 @@ class Delay:
         per_request_s: The most that it added to an affected request, on average over an hour.
         usual: The victim's usual time.
         is_unfelt: Whether it is waiting that did not show in the victim's measured latency.
+        is_exact: Whether the minutes of most of the loss are known, and not only its hours.
     """
 
     minutes: Ints
@@ -116,6 +121,7 @@ class Delay:
     per_request_s: float
     usual: _UsualTime
     is_unfelt: bool
+    is_exact: bool
 
     def measure_impacts(self, is_counted: Mask | bool = True) -> Floats:
         """Return the impact of the hour that ends with each minute."""
@@ -129,6 +135,20 @@ class Delay:
         """The time of all requests over their usual time."""
         usual_s = self.usual.look_up(self.minutes)
         return 1 + self.lost_s / np.where(usual_s > 0, usual_s, np.inf)
+
+    def flag_worst_times(self) -> Mask:
+        """Flag the minutes that were slowed down at least half as much as the slow minutes of the worst hour."""
+        start, stop, _ = self.usual.find_hours(self.minutes)
+        worst = self.measure_impacts().argmax()
+        in_hour = (self.minutes >= start[worst]) & (self.minutes < stop[worst])
+        usual_s = self.usual.look_up(self.minutes)
+        is_slow = np.ones(len(self.minutes), bool)
+        # A fit finds a little loss in most minutes. The first pass leaves those out of the second one's mean.
+        for _ in range(2):
+            counted = in_hour & is_slow
+            is_slow = 2 * self.lost_s * usual_s[counted].sum() >= usual_s * self.lost_s[counted].sum()
+            is_slow &= usual_s > 0
+        return is_slow
 
     def flag_spells(self, factor: Floats, spells: Iterable[Spell]) -> Mask:
         """Flag the minutes in which `replica_factor` or `service_factor` had any of some spells."""
@@ -221,6 +241,7 @@ class _LossColumns:
             per_request_s=float(self.per_request_s[rows].max()),
             usual=usual,
             is_unfelt=is_waiting and bool(np.isin(self.index.start[rows], hours_with_latency).all()),
+            is_exact=bool(2 * lost_s[rows] @ self.index.is_exact[rows] > lost_s[rows].sum()),
         )
 
 
@@ -265,10 +286,12 @@ def add_impact(findings: Findings, loss: pa.Table) -> Findings:
         if not finding.is_withdrawn:
             members[identify_group(finding)].append(finding)
     impacts = {}
+    worst_times = {}
     levels = {group: _rate_without_delay(own) for group, own in members.items()}
     background = defaultdict[str, dict[Group, Delay]](dict)
     for group, delay in measure_delays(findings.all_causes, loss):
         impacts[group] = float(delay.measure_impacts().max())
+        worst_times[group] = measure_worst_times(members[group], delay)
         levels[group] = _pick_worst([levels[group], rate_delay(members[group], delay)])
         if levels[group] is None and not delay.is_waiting:
             background[group.victim][group] = delay
@@ -284,7 +307,8 @@ def add_impact(findings: Findings, loss: pa.Table) -> Findings:
         is_background = severity is None and not (finding.stays_listed or has_old_disruptions)
         if severity is None or (finding.has_consent and not finding.harm.is_disruptive):
             severity = Severity.INFO
-        return replace(finding, impact=impacts.get(group), severity=severity, is_background=is_background)
+        finding = replace(finding, impact=impacts.get(group), worst_times=worst_times.get(group))
+        return replace(finding, severity=severity, is_background=is_background)
 
     return findings.with_causes(list(map(rate, findings.all_causes)))
 
@@ -316,16 +340,50 @@ def rate_delay(findings: Sequence[Finding], delay: Delay) -> Severity | None:
         Severity.INFO: impact >= IMPACT.info,
     }
     severity = next((severity for severity, applies in rules.items() if applies), None)
+    return Severity.INFO if severity and _explain_information(findings, delay, impact) else severity
 
+
+def _explain_information(findings: Sequence[Finding], delay: Delay, impact: float) -> str:
+    """Return a clause on why a delay is at most ``info`` whatever its impact, or ""."""
     per_request_s = max(delay.per_request_s, impact * delay.usual.per_request_s)
     is_even_load = all(finding.root_cause is Cause.OWN_LOAD and not finding.origin for finding in findings)
-    only_informs = (
-        not delay.is_waiting and per_request_s < IMPACT.min_delay_s,
-        delay.is_waiting and _is_expected_to_wait(findings[0].victim),
-        delay.is_unfelt,
-        is_even_load and impact < IMPACT.critical,
-    )
-    return Severity.INFO if severity and any(only_informs) else severity
+    reasons = {
+        f"a request lost less than {format_duration(IMPACT.min_delay_s)}": (
+            not delay.is_waiting and per_request_s < IMPACT.min_delay_s
+        ),
+        "such background work may wait": delay.is_waiting and _is_expected_to_wait(findings[0].victim),
+        "its latency did not rise": delay.is_unfelt,
+        "some rise with the load is normal": is_even_load and impact < IMPACT.critical,
+    }
+    return next((reason for reason, applies in reasons.items() if applies), "")
+
+
+def measure_worst_times(findings: Sequence[Finding], delay: Delay) -> WorstTimes:
+    """Describe the delay of one group of findings by a latency and a duration, and say what else rates it."""
+    is_slow = delay.flag_worst_times()
+    minutes = delay.minutes[is_slow]
+    latency_s = None
+    if requests := delay.usual.count_requests(minutes):
+        usual_s = float(delay.usual.look_up(minutes).sum())
+        latency_s = (usual_s / requests, (usual_s + float(delay.lost_s[is_slow].sum())) / requests)
+    seconds = 60.0 * len(minutes) if delay.is_exact and len(minutes) else None
+    return WorstTimes(seconds=seconds, latency_s=latency_s, remark=_explain_severity(findings, delay))
+
+
+def _explain_severity(findings: Sequence[Finding], delay: Delay) -> str:
+    impact = float(delay.measure_impacts().max())
+    reason = _explain_information(findings, delay, impact)
+    if findings[0].has_consent:
+        reason = "it has agreed to share its nodes"
+    if reason:
+        return f"only info, because {reason}" if impact >= IMPACT.warning else ""
+    if impact >= IMPACT.critical and not (delay.is_waiting or delay.usual.has_enough_requests):
+        return "not critical, because it had few requests"
+    is_slow = delay.flag_spells(delay.replica_factor, IMPACT.slow_replica)
+    if impact < IMPACT.warning and is_slow.any():
+        factor = format_two_digits(delay.replica_factor[is_slow].max())
+        return f"a warning, because one replica took {factor} times as long"
+    return ""
 
 
 def _rate_without_delay(findings: Sequence[Finding]) -> Severity | None:

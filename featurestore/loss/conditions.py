@@ -3,10 +3,10 @@
 Arrays have one value for each minute of a `Clock`.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from datetime import UTC, datetime
 from functools import cached_property
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -16,7 +16,7 @@ from featurestore.arrow_conversion import factorize_rows, to_codes, to_frame, to
 from featurestore.loss.traffic import MIN_SLOWDOWN, Level, Traffic, share_of
 from featurestore.numeric.coincidence import MARGIN_S
 from featurestore.numeric.queueing import has_many_idle_cpus, predict_queue_wait
-from featurestore.records.finding_parts import Fact, FactKind, SlowRevision
+from featurestore.records.finding_parts import Fact, FactKind, Replicas, SlowRevision
 from featurestore.records.impact import IMPACT
 from pipeline.formats import format_duration_change, format_share, format_two_digits, join_names
 from pipeline.objects.revisions import list_rollouts
@@ -31,6 +31,17 @@ _NOTABLE: Final = 0.5
 _THROTTLED_S: Final = 0.05
 _MAX_FACTS: Final = 5
 _MAX_NODES: Final = 3
+
+#: By the name of a trait, such as "kernel", its value on each node.
+NodeTraits = Mapping[str, Mapping[str, str | None]]
+
+
+class NodeDifference(NamedTuple):
+    """A `trait` of the nodes, its `value` on those of the slow replicas, and its values on the `others`."""
+
+    trait: str
+    value: str
+    others: list[str]
 
 
 class Conditions:
@@ -104,6 +115,17 @@ class Conditions:
         running_s = np.where(running_s > 0, np.minimum(running_s, usual_request_s), usual_request_s)
         return np.asarray(running_s * np.expm1(log_rise))
 
+    def estimate_work_delay(self, usual_request_s: Floats) -> Floats:
+        """Return the seconds that added CPU time can have cost a request of some usual length, with its queue.
+
+        A pod that stays below one core may have a single thread. Its latency then grows with 1 / (1 - usage).
+        """
+        added_s = np.maximum(self.cpu_time.value - self.cpu_time.usual, 0.0)
+        cores = self._average(self._cpu_cores).value
+        usual_cores = cores * np.exp(-self.cpu_time.log_rise)
+        queueing = np.where(cores < 1, share_of(1 - usual_cores, 1 - cores), 1.0)
+        return np.asarray((usual_request_s + added_s) * queueing - usual_request_s)
+
     def estimate_limit_delay(self) -> Floats:
         """Return the seconds that added throttling cost a request, without a queue."""
         held = self._average(_THROTTLED_S * self._throttled / (1 - np.minimum(self._throttled, _FULL)))
@@ -131,7 +153,7 @@ class Conditions:
         *,
         exits: Floats | None = None,
         calls: Level | None = None,
-        kernels: Mapping[str, str] | None = None,
+        traits: NodeTraits | None = None,
     ) -> list[Fact]:
         """Return at most five ways in which some minutes differ from the usual, in the order of `FactKind`.
 
@@ -139,10 +161,10 @@ class Conditions:
             minutes: The minutes.
             exits: Its pods that were killed, evicted or restarted in each minute.
             calls: Its calls for each request.
-            kernels: The kernel release of each node.
+            traits: What is known about the nodes besides their type and zone.
         """
         facts = [*self._compare_levels(minutes, calls), *self._find_rollout(minutes)]
-        facts += self._find_slow_replicas(minutes, kernels or {})
+        facts += self._find_slow_replicas(minutes, traits or {})
         if exits is not None and (count := round(exits[minutes].sum())):
             facts.append(Fact(FactKind.EXITS, f"pods killed or restarted 0 → {count:,}"))
         return sorted(facts, key=lambda fact: list(FactKind).index(fact.kind))[:_MAX_FACTS]
@@ -160,7 +182,8 @@ class Conditions:
             # Only a loss of replicas can slow a service down. The other amounts do so if they rise.
             if values and _has_risen(*(values[::-1] if kind is FactKind.REPLICAS else values)):
                 change = format_duration_change(*values) if kind is FactKind.CPU_TIME else _format_numbers(values)
-                yield Fact(kind, f"{name} {change}")
+                is_about_load = kind in (FactKind.REPLICAS, FactKind.REQUEST_RATE)
+                yield Fact(kind, f"{name} {change}", self.count_replicas(minutes) if is_about_load else None)
 
         throttled = self._average(traffic.read("throttled_ratio"))
         shares = [  # The last value is the lowest share that matters.
@@ -178,6 +201,16 @@ class Conditions:
             values = self._average(self._per_cpu_second(traffic.read(f"{column}_pressure"))).compare(minutes)
             if values and _has_risen(*values) and values[1] - values[0] >= MIN_SLOWDOWN:
                 yield Fact(FactKind.WAITING, f"waiting for {resource} {_format_numbers(values)} s per CPU second")
+
+    def count_replicas(self, minutes: Mask) -> Replicas | None:
+        """Return the replicas in some minutes, if more would have kept the usual request rate on each."""
+        replicas = self.replicas.compare(minutes)
+        rates = self.request_rate.compare(minutes)
+        if not (replicas and rates and rates[0]):
+            return None
+        actual = max(round(replicas[1]), 1)
+        needed = round(replicas[1] * rates[1] / rates[0])
+        return Replicas(actual, needed) if needed > actual else None
 
     def _measure_busiest_node(self, minutes: Mask) -> Level:
         """Return the load of the busiest node in some minutes. If it is new, the others are the reference."""
@@ -230,18 +263,17 @@ class Conditions:
         _, group = factorize_rows(run.astype(np.int64), pod)
         return np.asarray(np.bincount(group, excess_s)[group] > 0)
 
-    def _find_slow_replicas(self, minutes: Mask, kernels: Mapping[str, str]) -> Iterator[Fact]:
+    def _find_slow_replicas(self, minutes: Mask, traits: NodeTraits) -> Iterator[Fact]:
         """Yield the replicas with a clear delay, if there are others without one."""
         traffic = self._traffic
         is_used = (traffic.look_up(minutes.astype(float)) > 0) & (traffic.row_requests > 0)
         if not is_used.any():
             return
-        rows = to_frame(traffic.windows.select(["pod", "node", "node_type", "zone", "requests", "latency_sum_s"]))
+        rows = to_frame(traffic.windows.select(["pod", "node", "requests", "latency_sum_s"]))
         rows["usual_s"] = traffic.row_requests * traffic.look_up(share_of(traffic.usual_s, traffic.requests))
-        rows["kernel"] = rows["node"].map(kernels)
         by_pod = rows[is_used].groupby("pod")
         pods = by_pod[["requests", "latency_sum_s", "usual_s"]].sum()
-        pods = pods.join(by_pod[["node", "node_type", "zone", "kernel"]].first())
+        pods = pods.join(by_pod[["node"]].first())
         slowdown = pods["latency_sum_s"] / pods["usual_s"] - 1
         mean_slowdown = pods["latency_sum_s"].sum() / pods["usual_s"].sum() - 1
         is_slow = slowdown > max(mean_slowdown / 2, IMPACT.own_cause)
@@ -255,13 +287,24 @@ class Conditions:
         change = format_duration_change(fast_s, slow_s)
         nodes = join_names(sorted(slow["node"].dropna().unique()), _MAX_NODES)
         text = f"only {len(slow)} of {len(slow) + len(fast)} replicas slow ({change}, on {nodes})"
-        for column, name in (("kernel", "kernel"), ("node_type", "node type"), ("zone", "zone")):
-            # A single node differs from the others in many ways by chance.
-            of_slow, of_fast = (set(each[column].dropna()) - {""} for each in (slow, fast))
-            if slow["node"].nunique() > 1 and len(of_slow) == 1 and of_fast and of_slow.isdisjoint(of_fast):
-                text += f", with the {name} {of_slow.pop()} instead of {join_names(sorted(of_fast), _MAX_NODES)}"
-                break
+        if difference := self.find_node_difference(set(slow["node"]), set(fast["node"]), traits):
+            others = join_names(difference.others, _MAX_NODES)
+            text += f", with the {difference.trait} {difference.value} instead of {others}"
         yield Fact(FactKind.SLOW_REPLICAS, text)
+
+    def find_node_difference(
+        self, slow: Collection[str], fast: Collection[str], traits: NodeTraits
+    ) -> NodeDifference | None:
+        """Return the first trait that the nodes of all slow replicas share, and that those of the fast ones lack."""
+        if len(slow) < 2:  # A single node differs from the others in many ways by chance.
+            return None
+        nodes = to_frame(self._traffic.windows.select(["node", "node_type", "zone"])).groupby("node").first()
+        of_windows = {"node type": nodes["node_type"].dropna().to_dict(), "zone": nodes["zone"].dropna().to_dict()}
+        for trait, values in {**traits, **of_windows}.items():
+            of_slow, of_fast = ({values[node] for node in group if values.get(node)} for group in (slow, fast))
+            if len(of_slow) == 1 and of_fast and of_slow.isdisjoint(of_fast):
+                return NodeDifference(trait, of_slow.pop(), sorted(of_fast))
+        return None
 
 
 def _has_risen(usual: float, actual: float) -> bool:

@@ -234,6 +234,10 @@ class Causes:
             ),
             rollout: size_by_addition(estimated.get(rollout, zeros)),
         }
+        if rollout in estimated:
+            # The revisions were compared only at first. The CPU time that the node leaves unexplained shows a leak.
+            work = size_by_addition(requests * self.conditions.estimate_work_delay(usual_request_s))
+            sizes[rollout] = np.maximum(sizes[rollout], (work - QUEUEING * sizes[node]) * (sizes[rollout] > 0))
         if is_whole and traffic.has_own_latency:
             left = size_by_addition(delay_s) - QUEUEING * sum(sizes.values())
             sizes[self._identify(Cause.OWN_LOAD)] = self._size_own_load(left)

@@ -16,9 +16,18 @@ import pyarrow.compute as pc
 from numpy.lib.stride_tricks import sliding_window_view
 
 from featurestore.array_types import Floats, Mask
+from featurestore.arrow_conversion import to_frame
 from featurestore.loss.calls import LIST_Z, CallGraph
 from featurestore.loss.services import Origin, Service, divide_delays
-from featurestore.loss.traffic import MIN_SLOWDOWN, Measurements, Traffic, by_hour, sum_hours, sum_nearby_hour
+from featurestore.loss.traffic import (
+    MIN_SLOWDOWN,
+    Measurements,
+    Traffic,
+    by_hour,
+    share_of,
+    sum_hours,
+    sum_nearby_hour,
+)
 from featurestore.numeric.minutes import MINUTES_PER_HOUR, encode_minutes
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import SlowRevision
@@ -187,7 +196,8 @@ class ServiceRows:
         """Return the added failures that no incident has counted, by origin.
 
         Those of a minute belong to the cause of most of a clear delay. Requests can also fail at once, so next come
-        the incidents of the service and of its callees. The rest is unexplained.
+        the incidents of the service and of its callees, and the slow replicas if mainly those failed. The rest is
+        unexplained.
         """
         service = self._service
         traffic = self._traffic
@@ -204,12 +214,36 @@ class ServiceRows:
             if call.is_confirmed and call.callee in self._callees:
                 of_callee = self._callees[call.callee].causes.estimates
                 owners += [(Origin(subject, (call,)), each.is_acute) for subject, each in of_callee.items()]
-        owners.append((Origin(Subject(Cause.UNEXPLAINED, service.name)), failures > 0))
         by_origin = defaultdict[Origin, Floats](lambda: np.zeros(traffic.clock.count))
         for origin, is_owned in owners:
             by_origin[origin] += failures * is_owned
             failures = failures * ~is_owned
+        shares = self._share_failures_by_node()
+        for subject, share in shares.items():
+            by_origin[Origin(subject)] += failures * share
+        is_shared = np.any([share > 0 for share in shares.values()], axis=0)
+        by_origin[Origin(Subject(Cause.UNEXPLAINED, service.name))] += failures * ~is_shared
         return merge_paths({origin: errors for origin, errors in by_origin.items() if errors.any()})
+
+    def _share_failures_by_node(self) -> dict[Subject, Floats]:
+        """Return each slow replica's share of the failures, where most would not have occurred on the other nodes."""
+        traffic = self._traffic
+        failed = np.fmax(traffic.read("failed_requests"), 0.0)
+        attempts = failed + traffic.row_requests
+        node = to_frame(traffic.windows.select(["node"]))["node"]
+        slow = [subject for subject in self._service.causes.estimates if subject.cause is Cause.SLOW_REPLICA]
+        is_slow = {subject: node.isin([subject.node]).to_numpy() for subject in slow}
+        if not is_slow:
+            return {}
+        is_inside = np.any(list(is_slow.values()), axis=0)
+        failed_inside = traffic.sum(failed * is_inside)
+        attempts_elsewhere = traffic.sum(attempts * ~is_inside)
+        expected = traffic.sum(attempts) * share_of(traffic.sum(failed * ~is_inside), attempts_elsewhere)
+        is_local = (2 * expected < traffic.sum(failed)) & (attempts_elsewhere > 0)
+        return {
+            subject: share_of(traffic.sum(failed * rows), failed_inside) * is_local
+            for subject, rows in is_slow.items()
+        }
 
     def _describe_delay(self, origin: Origin, delay_s: Floats) -> _Columns:
         usual_s = self._traffic.usual_s

@@ -5,7 +5,7 @@ to a finding, so that the answer has the same problems and fixes as the list, an
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Final
 
@@ -26,9 +26,10 @@ from featurestore.incidents.history.occurrences import select_period, select_vic
 from featurestore.loss.services import Origin
 from featurestore.problems.grouping import find_coinciding_problem, list_problems
 from featurestore.problems.measured_range import MeasuredRange, RangeHistory
+from featurestore.problems.steps import select_steps
 from featurestore.problems.titles import describe_fact, describe_harm, describe_origin, describe_path, name_origin
-from featurestore.records.causes import CAUSES, Cause
-from featurestore.records.finding_parts import Action, Breakdown, CauseShare, FindingState, Harm, Suspect
+from featurestore.records.causes import CAUSES, Cause, IncidentCause
+from featurestore.records.finding_parts import Breakdown, CauseShare, FindingState, Harm, Severity, Suspect
 from featurestore.records.findings import (
     BUSY_CLUSTER,
     MEASURED_CAUSES,
@@ -36,15 +37,26 @@ from featurestore.records.findings import (
     Dependency,
     Finding,
     Findings,
+    NoisyNeighbour,
+    SlowReplica,
     SlowRollout,
     SomeFinding,
     Subject,
     Unexplained,
 )
 from featurestore.records.hourly_loss import SERVICES, floor_hour, to_loss_table
-from featurestore.records.incidents import Incident
+from featurestore.records.impact import IMPACT
+from featurestore.records.incidents import Incident, SharedResource
 from featurestore.records.problems import Problem
-from pipeline.formats import Names, count_noun, format_change, format_duration, format_share, join_names
+from pipeline.formats import (
+    Names,
+    count_noun,
+    format_change,
+    format_duration,
+    format_share,
+    join_names,
+    join_workloads,
+)
 from pipeline.records import Period
 from pipeline.times import format_period, format_time, is_past
 
@@ -98,17 +110,16 @@ def explain_range(
     hours = Period(min(period.since, measured.measured.since), period.until)
     rated = add_harm(findings.with_causes(list(own.values())), to_loss_table(rows), hours)
     steady_costs = measured.measure_steady_costs()
-    steady = {each.id for each in in_list.values() if is_only_estimated(each)}
+    steady = {each.id for each in in_list.values() if is_only_estimated(each) and not _had_parted(each, period)}
     steady |= {each.id for each in in_list.values() if each.subject in steady_costs and each.slowdown is not None}
     harmful = [each for each in rated.all_causes if each.harm.has_loss or each.id in steady]
     harmful = [_limit_rating(each, own[each.id]) for each in harmful]
-    listed = [each for each in findings.problems if each.id in {finding.problem_id for finding in harmful}]
     answer = replace(
         rated.with_causes([_rewind_state(each, period.until) for each in harmful]),
         workload=workload,
         is_past=is_past(period.until),
         plan_as_of=trained,
-        plan=_select_actions(findings.plan, listed, harmful),
+        plan=[],
         team_plans={},
         alerts=[],
         incidents=[each for each in select_period(incidents, period.since) if each.start < period.until],
@@ -117,26 +128,57 @@ def explain_range(
         not_assessed=[each for each in findings.not_assessed if each.workload == workload],
     )
     main = _find_main_cause(answer.all_causes, measured)
-    # Each problem has the fix that the list gives it, even if that is sized for another victim.
-    fixes = {each.id: answer.plan.index(findings.plan[each.action]) for each in listed if each.action is not None}
-    costs = _sum_by_problem(answer.all_causes)
-    disruptive = {finding.problem_id for finding in answer.all_causes if finding.harm.is_disruptive}
-    # Background is shown only if it has a large share of the delay, or if no delay could be measured.
-    shown = disruptive | {
-        each.problem_id for each in answer.all_causes if not each.is_background or not each.request_s
-    }
-    shown |= {name for name, cost_s in costs.items() if cost_s > _MIN_NAMED_SHARE * sum(costs.values())}
-    problems = [each for each in list_problems(answer, answer.all_causes) if each.id in shown]
-    problems = [replace(each, action=fixes.get(each.id)) for each in problems]
-    first = main.problem_id if main else ""
-    problems.sort(key=lambda each: (each.id not in disruptive, each.id != first, -costs[each.id]))
-    answer = replace(answer, problems=problems)
+    answer = _add_steps(replace(answer, problems=_select_problems(answer, measured, main, steady)), findings)
     breakdown = _build_breakdown(answer, findings, measured, main)
     if trained is None or trained < measured.measured.until:
         after = f"after {format_time(trained)}" if trained else "yet"
         note = f"No data has been learned {after}, so a neighbour is named only if it caused an incident."
         breakdown = replace(breakdown, notes=[*breakdown.notes, note])
     return replace(answer, breakdown=breakdown)
+
+
+def _had_parted(finding: Finding, period: Period) -> bool:
+    """Return whether the two sides of a finding last shared a node before a range."""
+    return isinstance(finding, NoisyNeighbour) and finding.last_met is not None and finding.last_met < period.since
+
+
+def _select_problems(
+    answer: Findings, measured: MeasuredRange, main: Finding | None, steady: Collection[str]
+) -> list[Problem]:
+    """Return the problems that did notable harm in the range, or have a large share of its delay."""
+
+    def is_notable(finding: Finding) -> bool:
+        if measured.mean_s is None and finding.harm.wait_s:
+            return True
+        is_felt = finding.severity is not Severity.INFO or (finding.impact or 0.0) >= IMPACT.info
+        return not finding.is_background and (is_felt or finding.id in steady)
+
+    costs = _sum_by_problem(answer.all_causes)
+    disruptive = {finding.problem_id for finding in answer.all_causes if finding.harm.is_disruptive}
+    shown = disruptive | {finding.problem_id for finding in answer.all_causes if is_notable(finding)}
+    shown |= {name for name, cost_s in costs.items() if cost_s > _MIN_NAMED_SHARE * sum(costs.values())}
+    problems = [each for each in list_problems(answer, answer.all_causes) if each.id in shown]
+    first = main.problem_id if main else ""
+    return sorted(problems, key=lambda each: (each.id not in disruptive, each.id != first, -costs[each.id]))
+
+
+def _add_steps(answer: Findings, cluster: Findings) -> Findings:
+    """Give each problem of an answer its fix from the cluster's plan, and the other steps that help this workload.
+
+    The fix is that of the list, even if it is sized for another victim. Background gets no step.
+    """
+    fixes = {each.id: cluster.plan[each.action] for each in cluster.problems if each.action is not None}
+    fixes = {each.id: fixes[each.id] for each in answer.problems if each.id in fixes and not each.is_background}
+    wanted = []
+    for problem_id, fix in fixes.items():
+        members = [each for each in answer.all_causes if each.problem_id == problem_id]
+        ids = {each.id for each in members} | {each.linked_id for each in members if isinstance(each, Dependency)}
+        wanted += [fix, *(action for action in cluster.plan if ids.intersection(action.finding_ids))]
+    plan = select_steps(cluster.plan, wanted)
+    positions = {action.id: position for position, action in enumerate(plan)}
+    first_steps = {problem_id: positions[fix.id] for problem_id, fix in fixes.items()}
+    problems = [replace(each, action=first_steps.get(each.id)) for each in answer.problems]
+    return replace(answer, plan=plan, problems=problems)
 
 
 def _select_supported(loss: pa.Table, findings: Mapping[str, Finding]) -> pa.Table:
@@ -263,10 +305,15 @@ def _build_breakdown(answer: Findings, cluster: Findings, measured: MeasuredRang
         related = _find_related(main, cluster, measured)
         shortage = next((each for each in answer.incidents if each.suspects), None)
         if related:
-            summary += f" {_describe_related(related, names)}"
+            summary = f"{summary.removesuffix('.')}; {_describe_related(related, names)}"
         elif shortage:
             suspect = names[shortage.suspects[0].workload]
             summary += f" Possibly related: an incident on {shortage.node} at that time. Suspect: {suspect}."
+        elif others := _list_slow_together(main, cluster):
+            slow = (
+                f"{join_workloads(others, names, 2)} {'was' if len(others) == 1 else 'were'} slow at the same times"
+            )
+            summary += f" {slow}, possibly because of a shared backend."
         has_no_lead = main.cause is Cause.UNEXPLAINED and not shortage
         if (related or has_no_lead) and measured.mean_s and not measured.has_timed_calls:
             notes.insert(0, _SETTLING_METRIC.format(name))
@@ -340,12 +387,18 @@ def _find_related(main: Finding, cluster: Findings, measured: MeasuredRange) -> 
     return find_coinciding_problem(cluster.with_causes(others), measured.list_slow_periods())
 
 
+def _list_slow_together(main: Finding, cluster: Findings) -> list[str]:
+    """Return the other services of an unexplained slowdown's problem."""
+    members = [each for each in cluster.other_causes if isinstance(each, Unexplained)]
+    return [each.victim for each in members if each.problem_id == main.problem_id and each.victim != main.victim]
+
+
 def _describe_related(problem: Problem, names: Names) -> str:
     event = problem.title
     if problem.culprits and problem.nodes:
         victims = count_noun(len(problem.victims), "workload")
         event = f"{names[problem.culprits[0]]} harmed {victims} on {join_names(problem.nodes, 3)}."
-    return f"Possibly related, because it happened at the same times: {event}"
+    return f"possibly related, because it happened at the same times: {event}"
 
 
 def _describe_reason(main: Finding, measured: MeasuredRange, names: Names) -> str:
@@ -369,6 +422,8 @@ def _name_cause(finding: Finding, names: Names) -> str:
         return CAUSES[Cause.CROWDING].name
     if isinstance(finding, SlowRollout) and finding.revisions:
         return name_origin(finding)
+    if isinstance(finding, SlowReplica) and finding.origin:
+        return f"its replicas on the nodes where {finding.origin}"
     if subject.aggressor:
         return "its other replicas" if subject.aggressor == finding.victim else names[subject.aggressor]
     name = finding.origin if finding.cause is Cause.OUTSIDE_PODS and finding.origin else CAUSES[finding.cause].name
@@ -386,6 +441,8 @@ def _describe_failures(answer: Findings, measured: MeasuredRange, names: Names) 
         for disruption in incident.victims[0].disruptions:
             if measured.period.since <= disruption.at < measured.period.until:
                 cause = causes.get(incident.id, CAUSES[incident.diagnosis].name)
+                if incident.cause is IncidentCause.UNKNOWN and incident.resource:
+                    cause = f"a shortage of {SharedResource(incident.resource).label} on {incident.node}"
                 exits[cause][incident_loss.EVENT_COLUMNS[disruption.harm]] += 1
     clauses = [f"was {describe_harm(convert(counts, Harm))} because of {cause}" for cause, counts in exits.items()]
     errors = defaultdict[str, float](float)
@@ -420,14 +477,3 @@ def _rewind_state(finding: Finding, until: datetime) -> Finding:
     if finding.since and finding.since >= until:
         return replace(finding, state=FindingState.ACTIVE, since=finding.first_seen)
     return finding
-
-
-def _select_actions(plan: Sequence[Action], problems: Sequence[Problem], findings: Sequence[Finding]) -> list[Action]:
-    """Return the fixes of some problems and the steps that help some findings, with those that must come first."""
-    finding_ids = {each.id for each in findings}
-    finding_ids.update(each.linked_id for each in findings if isinstance(each, Dependency))
-    ranks = {plan[problem.action].rank for problem in problems if problem.action is not None}
-    for action in reversed(plan):
-        if action.rank in ranks or finding_ids.intersection(action.finding_ids):
-            ranks.update([action.rank, *action.requires])
-    return [action for action in plan if action.rank in ranks]

@@ -116,6 +116,9 @@ class _Causes:
                 self._shortages[problem].update({name: by_id[name] for name in finding.incidents if name in by_id})
             elif isinstance(finding, CpuLimit | SlowRollout | Dependency) and _leads_problem(finding, findings):
                 self._slowdowns[problem] += finding.periods
+            elif finding.cause is Cause.MEMORY_LIMIT:
+                kills = [by_id[name] for name in finding.incidents if name in by_id]
+                self._slowdowns[problem] += [(each.start, each.last_seen) for each in kills]
 
     def explain(self, finding: Finding, periods: _Periods) -> str:
         """Return the problem of which a finding may be a consequence, or ""."""

@@ -143,7 +143,7 @@ class MeasuredRange:
         self.path: list[str] = []
         self.table: TimeTable | None = None
         self.notes: list[str] = []
-        self._kernels = history.kernels
+        self._traits = {"kernel": history.kernels}
         end_s = to_micros(history.windows["time"]) / 1e6 + to_floats(history.windows["seconds"])
         windows = history.windows.filter(end_s <= period.until.timestamp())
         if not pc.any(pc.is_in(windows["workload"], pa.array([workload]))).as_py():
@@ -232,7 +232,7 @@ class MeasuredRange:
         zeros = np.zeros(traffic.clock.count)
         exits = sum((each.exits for each in service.causes.estimates.values()), zeros)
         calls = traffic.compare(sum((each.count for each in service.calls.times.values()), zeros), traffic.attempts)
-        return service.causes.conditions.list_facts(self._minutes, exits=exits, calls=calls, kernels=self._kernels)
+        return service.causes.conditions.list_facts(self._minutes, exits=exits, calls=calls, traits=self._traits)
 
     def measure_steady_costs(self) -> dict[Subject, float]:
         """Return the clear steady costs of this workload and of the place, as shares of their usual time."""

@@ -1,6 +1,6 @@
 """The sentences that say who did what to whom. The table of causes has their patterns."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from featurestore.findings.harm import find_main_origin
 from featurestore.findings.ranking import RESOURCE_NAMES
 from featurestore.records.causes import CAUSES, Cause
-from featurestore.records.finding_parts import ContentionKind, Fact, FactKind, Harm
+from featurestore.records.finding_parts import ContentionKind, Fact, FactKind, Harm, Severity
 from featurestore.records.findings import (
     BUSY_CLUSTER,
     Dependency,
@@ -69,6 +69,13 @@ def advise_on_place(place: str, fact: Fact | None) -> str:
     )
 
 
+def advise_on_service(service: str, fact: Fact | None) -> str:
+    """Say where to look if a service was slow for no known reason, and none of its timed calls has that time."""
+    if fact:
+        return advise_on_place(service, fact)
+    return f"Profile {service} or trace a slow request, because no measured call explains the added time."
+
+
 def write_title(problem: Problem, findings: Sequence[Finding], names: Names) -> str:
     """Return the title of a problem, given its own findings, the most urgent first."""
     worst = findings[0]
@@ -80,7 +87,8 @@ def write_title(problem: Problem, findings: Sequence[Finding], names: Names) -> 
     if isinstance(worst, Dependency) and worst.origin_cause is Cause.CROWDING:
         return _describe_busy_cluster(problem, worst, names)
     if isinstance(worst, Dependency):
-        return f"{names[worst.victim]} waited for {describe_origin(worst, names)}: {describe_effect(worst)}{more}."
+        effect = describe_problem_effect(worst)
+        return f"{names[worst.victim]} waited for {describe_origin(worst, names)}: {effect}{more}."
     findings = [finding for finding in findings if not isinstance(finding, Dependency)]
     worst = replace(worst, origin=find_main_origin(findings))
     is_on_single_nodes = all(isinstance(finding, NodeFinding) for finding in findings)
@@ -97,12 +105,14 @@ def write_title(problem: Problem, findings: Sequence[Finding], names: Names) -> 
     sentence = _fill_sentence(whole, cause, harmed, problem.nodes, origin, names)
     if cause is Cause.UNEXPLAINED and whole.harm.errors and not whole.harm.request_s:
         sentence = f"Requests of {join_workloads(harmed, names, 1)} failed for {origin}"
+    elif cause is Cause.UNEXPLAINED and len(harmed) > 1:
+        sentence = f"{join_workloads(harmed, names, 1)} were slow together for {origin}"
     sentence += describe_fact(worst)
     if problem.suspects:
         sentence += f" (suspect: {join_workloads(problem.suspects, names, 2)})"
     n_callers = len(problem.victims) - len(harmed)
     callers = f"; {count_noun(n_callers, 'caller')} waited" if n_callers else ""
-    return f"{sentence}: {describe_effect(whole)}{callers}."
+    return f"{sentence}: {describe_problem_effect(whole)}{callers}."
 
 
 def describe_fact(finding: Finding) -> str:
@@ -125,6 +135,10 @@ def describe_origin(finding: Dependency, names: Names) -> str:
         clause = f"which {names[finding.culprit]} starved of {_name_resource(finding)}"
     elif finding.culprit:
         clause = f"which {names[finding.culprit]} slowed down"
+    elif finding.origin_cause is Cause.MEMORY_LIMIT:
+        clause = "which was killed at its own memory limit"
+    elif finding.origin_cause is Cause.SLOW_REPLICA:
+        clause = "which had a slow replica"
     else:
         clause = f"which was slowed down by {CAUSES[finding.origin_cause].name}"
     return f"{names[origin]}, {clause}"
@@ -151,15 +165,33 @@ def _describe_busy_cluster(problem: Problem, worst: Finding, names: Names) -> st
     sentence = _fill_sentence(worst, Cause.CROWDING, problem.victims, [], CAUSES[Cause.CROWDING].name, names)
     if problem.crowd:
         sentence += f" (most load: {join_workloads(problem.crowd, names, 2)})"
-    return f"{sentence}: {describe_impact(worst) or describe_effect(worst)}."
+    return f"{sentence}: {describe_problem_effect(worst)}."
 
 
-def describe_impact(finding: Finding) -> str:
-    """Say what a finding's problem did to its victim in the worst hour, or return "" if that is unknown."""
-    if not finding.impact:
-        return ""
-    measure = "latency" if finding.harm.request_s else "time running or waiting"
-    return f"{format_change(finding.impact)} {measure} in the worst hour"
+def describe_problem_effect(finding: Finding) -> str:
+    """Say what a finding's whole problem did to its victim: "41 → 302 ms for 60 min", "OOM-killed 3 times".
+
+    If the size of a delay did not set the severity, a further clause says what did.
+    """
+    harm = finding.harm
+    times = finding.worst_times
+    if times is None or finding.is_solved or not harm.has_loss:
+        return describe_effect(finding)
+    if times.latency_s and times.seconds:
+        delay = f"{format_duration_change(*times.latency_s)} for {format_duration(times.seconds)}"
+    elif times.seconds and harm.wait and not harm.latency_s:
+        delay = f"{_describe_delay(harm)} for {format_duration(times.seconds)}"
+    else:
+        delay = _describe_delay(harm)
+    if harm.is_disruptive:
+        is_large = harm.request_s and (finding.impact or 0.0) >= IMPACT.warning
+        return ", ".join([*_list_disruptions(harm), *([delay] if is_large else [])])
+    remark = times.remark
+    is_raised = finding.severity is Severity.WARNING and (finding.impact or 0.0) < IMPACT.warning
+    if is_raised and not remark and isinstance(finding, NoisyNeighbour) and finding.slow_request_shares:
+        usual, exposed = map(format_share, finding.slow_request_shares)
+        remark = f"a warning, because slow requests rose from {usual} to {exposed}"
+    return f"{delay} ({remark})" if remark else delay
 
 
 def name_origin(finding: Finding) -> str:
@@ -197,7 +229,7 @@ def _fill_sentence(
         were="was" if len(victims) == 1 else "were",
         harmed=_choose_verb(finding),
         cause=origin,
-        origin=f" ({finding.origin})" if finding.origin else "",
+        origin=f", where {finding.origin}," if finding.origin else "",
         nodes=place,
         resource=_name_resource(finding),
         circumstances=f"while {place} {wording.shortage}" if wording else f"on {place}",
@@ -219,7 +251,7 @@ def _describe_pair(pair: NoisyNeighbour, nodes: Sequence[str], names: Names) -> 
     victim = names[pair.victim]
     aggressor = names[pair.aggressor].replace(FOREIGN_WORKLOAD, capitalize(FOREIGN_WORKLOAD))
     harm = pair.harm
-    effect = describe_effect(pair)
+    effect = describe_problem_effect(pair)
     resource = _name_resource(pair)
     is_own = pair.aggressor == pair.victim
     if resource and (harm.kills or harm.evictions or harm.node_losses or harm.restarts):
@@ -284,7 +316,10 @@ def describe_effect(finding: Finding) -> str:
 
 def describe_harm(harm: Harm) -> str:
     """Say what a victim lost: "OOM-killed 3 times", "8 → 28 ms for 13 % of requests"."""
-    parts = []
+    return ", ".join(filter(None, [*_list_disruptions(harm), _describe_delay(harm)])) or "disrupted"
+
+
+def _list_disruptions(harm: Harm) -> Iterator[str]:
     counts = {
         "OOM-killed": harm.kills,
         "evicted": harm.evictions,
@@ -293,24 +328,25 @@ def describe_harm(harm: Harm) -> str:
     }
     for verb, count in counts.items():
         if count:
-            parts.append(f"{verb} once" if count < 1.5 else f"{verb} {count:,.0f} times")
+            yield f"{verb} once" if count < 1.5 else f"{verb} {count:,.0f} times"
     if harm.errors:
-        parts.append(count_noun(max(round(harm.errors), 1), "error"))
+        yield count_noun(max(round(harm.errors), 1), "error")
+
+
+def _describe_delay(harm: Harm) -> str:
     if harm.latency_s and harm.usual_latency_s:
         change = format_duration_change(harm.usual_latency_s, harm.latency_s)
-        if harm.request_share is not None:
-            change += f" for {format_share(harm.request_share)} of requests"
-        parts.append(change)
-    elif harm.wait:
+        return (
+            change if harm.request_share is None else f"{change} for {format_share(harm.request_share)} of requests"
+        )
+    if harm.wait:
         change = " → ".join(format_two_digits(round(100 * share, 1)) for share in (harm.usual_wait or 0.0, harm.wait))
-        parts.append(f"waits {change} % of the time")
-    elif harm.request_s:
-        parts.append(f"{format_lost(harm.request_s)} of delay over all requests")
-    elif harm.wait_s:
-        parts.append(f"waited for {format_lost(harm.wait_s)}")
-    elif harm.slowdown:
-        parts.append(f"{format_share(harm.slowdown)} slower")
-    return ", ".join(parts) or "disrupted"
+        return f"waits {change} % of the time"
+    if harm.request_s:
+        return f"{format_lost(harm.request_s)} of delay over all requests"
+    if harm.wait_s:
+        return f"waited for {format_lost(harm.wait_s)}"
+    return f"{format_share(harm.slowdown)} slower" if harm.slowdown else ""
 
 
 def describe_size(finding: Finding) -> str:

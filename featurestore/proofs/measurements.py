@@ -8,6 +8,7 @@ This runs for each finding after each collection, so the arithmetic uses arrays,
 """
 
 import math
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from datetime import datetime, timedelta
 from functools import cached_property
@@ -32,7 +33,7 @@ from featurestore.arrow_conversion import (
     to_micros,
     unique_strings,
 )
-from featurestore.loss.conditions import Conditions
+from featurestore.loss.conditions import Conditions, NodeTraits
 from featurestore.loss.traffic import Measurements
 from featurestore.numeric.latency import is_plausible_latency
 from featurestore.numeric.quantiles import sample_quantiles
@@ -45,6 +46,7 @@ from featurestore.records.finding_parts import (
     Fact,
     Latency,
     Reference,
+    Replicas,
     has_idle_cpus,
 )
 from featurestore.records.findings import (
@@ -56,6 +58,7 @@ from featurestore.records.findings import (
     OtherCause,
     OvercommittedNode,
     OwnLoad,
+    SlowReplica,
     Unexplained,
 )
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
@@ -67,7 +70,7 @@ from featurestore.store.workload_peaks import measure_peaks
 from featurestore.windows.panel.signals import MIN_CPU_CORES
 from pipeline.formats import format_change, format_share
 from pipeline.objects.workloads import is_batch
-from pipeline.records import Period
+from pipeline.records import Node, Period
 from pipeline.schemas import MAX_RATIO, WINDOW_MEASUREMENTS, WINDOWS
 
 #: A window is exposed from this share of the busy level.
@@ -155,12 +158,33 @@ class History:
     def _measurements(self) -> Measurements:
         return Measurements(self.windows)
 
-    def find_main_fact(self, workload: str, period: Period) -> Fact | None:
+    def find_main_fact(self, workload: str, period: Period, traits: NodeTraits) -> Fact | None:
         """Return the main way in which a workload differed from its usual state in a period, if there is any."""
         if not len(self.windows):
             return None
         traffic = self._measurements.read_traffic(workload)
-        return next(iter(Conditions(traffic).list_facts(traffic.clock.select(period))), None)
+        return next(iter(Conditions(traffic).list_facts(traffic.clock.select(period), traits=traits)), None)
+
+    def count_replicas(self, workload: str, period: Period) -> Replicas | None:
+        """Apply `Conditions.count_replicas` to a period."""
+        if not len(self.windows):
+            return None
+        traffic = self._measurements.read_traffic(workload)
+        return Conditions(traffic).count_replicas(traffic.clock.select(period))
+
+    def describe_slow_nodes(self, replicas: Sequence[SlowReplica], traits: NodeTraits) -> str:
+        """Return what sets the nodes of one workload's slow replicas apart, such as "the kernel is 6.13.2", or ""."""
+        workload = replicas[0].victim
+        totals = add_logarithms(self.rows(workload)).groupby("node")[["latency_sum_s", "requests"]].sum()
+        latency_s = totals["latency_sum_s"] / totals["requests"]
+        slow = set(latency_s.index).intersection(each.node for each in replicas)
+        if not slow:
+            return ""
+        # A replica that ran too briefly for a finding is not necessarily fast.
+        halfway_s = latency_s[sorted(slow)].min() / math.sqrt(1 + min(each.slowdown or 0.0 for each in replicas))
+        fast = set(latency_s.index[latency_s < halfway_s])
+        difference = Conditions(self._measurements.read_traffic(workload)).find_node_difference(slow, fast, traits)
+        return f"the {difference.trait} is {difference.value}" if difference else ""
 
     def measure_exposure(self, finding: NoisyNeighbour | CpuLimit, busy_level: float) -> pd.DataFrame:
         """Return the victim's windows that are evidence, with their `exposure` as a multiple of the busy level.
@@ -290,7 +314,9 @@ def _list_involved(findings: Findings) -> set[str]:
     return {name for finding in findings.all_causes for name in (finding.subject.victim, finding.subject.aggressor)}
 
 
-def add_measurements(findings: Findings, history: History, functions: Collection[str] = ()) -> Findings:
+def add_measurements(
+    findings: Findings, history: History, functions: Collection[str] = (), nodes: Collection[Node] = ()
+) -> Findings:
     """Add CPU usage, latencies, nodes, and each finding's contention and reference. Functions have no reference."""
     windows = history.windows
     aggressors = {finding.aggressor for finding in findings.findings}
@@ -299,7 +325,12 @@ def add_measurements(findings: Findings, history: History, functions: Collection
         each if each.victim in functions else _measure_neighbour(each, history, findings.incidents)
         for each in findings.findings
     ]
-    others = [_measure_other_cause(finding, history, findings.incidents) for finding in findings.other_causes]
+    traits = {
+        "kernel": {node.name: node.kernel for node in nodes},
+        "image": {node.name: node.os_image for node in nodes},
+    }
+    others = [_measure_other_cause(each, history, findings.incidents, traits) for each in findings.other_causes]
+    others = _join_slow_replicas(others, history, traits)
     for finding in others:
         if isinstance(finding, OvercommittedNode):
             involved.update(finding.underrequested)
@@ -526,7 +557,22 @@ def _diagnose_occurrence(finding: NoisyNeighbour) -> Contention:
     return Contention(kind=kind, wait_share=1.0, evidence=evidence, nodes=[worst.node], requests_cores=requests)
 
 
-def _measure_other_cause(finding: OtherCause, history: History, incidents: Sequence[Incident]) -> OtherCause:
+def _join_slow_replicas(findings: Sequence[OtherCause], history: History, traits: NodeTraits) -> list[OtherCause]:
+    """Make what their nodes have in common the origin of a workload's slow replicas, and so one problem of them."""
+    by_victim = defaultdict(list)
+    for finding in findings:
+        if isinstance(finding, SlowReplica) and not finding.origin:
+            by_victim[finding.victim].append(finding)
+    joined: dict[str, OtherCause] = {}
+    for replicas in by_victim.values():
+        if origin := history.describe_slow_nodes(replicas, traits):
+            joined |= {each.id: replace(each, origin=origin, detail=origin) for each in replicas}
+    return [joined.get(finding.id, finding) for finding in findings]
+
+
+def _measure_other_cause(
+    finding: OtherCause, history: History, incidents: Sequence[Incident], traits: NodeTraits
+) -> OtherCause:
     if isinstance(finding, MemoryLimit):
         own = [incident for incident in incidents if incident.id in finding.incidents]
         kills = sorted(kill for incident in own for kill in incident.victims[0].disruptions)
@@ -536,10 +582,13 @@ def _measure_other_cause(finding: OtherCause, history: History, incidents: Seque
     if isinstance(finding, CpuLimit) and finding.reference is None:
         return replace(finding, reference=measure_reference(finding, history))
     if isinstance(finding, OwnLoad):
-        return replace(finding, origin=_describe_imbalance(add_logarithms(history.rows(finding.victim))))
+        longest = max(finding.periods, key=lambda period: period[1] - period[0], default=None)
+        replicas = history.count_replicas(finding.victim, Period(*longest)) if longest else None
+        origin = _describe_imbalance(add_logarithms(history.rows(finding.victim)))
+        return replace(finding, origin=origin, replicas=replicas)
     if isinstance(finding, Dependency | Unexplained) and finding.periods:
         place = finding.path[-1] if isinstance(finding, Dependency) else finding.victim
-        return replace(finding, fact=history.find_main_fact(place, Period(*finding.periods[-1])))
+        return replace(finding, fact=history.find_main_fact(place, Period(*finding.periods[-1]), traits))
     return finding
 
 

@@ -37,11 +37,22 @@ class FactKind(StrEnum):
     CPU_TIME = "cpu_time"
 
 
+class Replicas(msgspec.Struct, frozen=True):
+    """The `actual` replicas of a workload, and the larger number that was `needed` to keep the usual load on each."""
+
+    actual: int
+    needed: int
+
+
 class Fact(msgspec.Struct, frozen=True):
-    """A measured change. Its `text` has the usual and the actual value, and names no workload."""
+    """A measured change. Its `text` has the usual and the actual value, and names no workload.
+
+    A loss of replicas, or a rise in their request rate, also has the `replicas`.
+    """
 
     kind: FactKind
     text: str
+    replicas: Replicas | None = None
 
 
 class ActionKind(StrEnum):
@@ -308,6 +319,20 @@ class Harm(msgspec.Struct, frozen=True, kw_only=True):
     def has_loss(self) -> bool:
         """Whether anything was lost."""
         return self.is_disruptive or any((self.request_s, self.wait_s, self.last_seen))
+
+
+class WorstTimes(msgspec.Struct, frozen=True, kw_only=True):
+    """The minutes in which a problem slowed a victim down at least half as much as in its worst hour.
+
+    Attributes:
+        seconds: Their total length, or None if the loss is known only by the hour.
+        latency_s: The usual mean latency of all replicas, and that with this problem's delay. None for waiting.
+        remark: What set the severity if the size of the delay did not, as a clause, or "".
+    """
+
+    seconds: float | None
+    latency_s: tuple[float, float] | None
+    remark: str = ""
 
 
 class WorstOccurrence(msgspec.Struct, frozen=True, kw_only=True):
@@ -666,12 +691,13 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
         gain_s_per_day: The request time that it is expected to recover, or None if that is unknown.
         wait_gain_s_per_day: The same for waiting. The two overlap, and must not be added.
         gain_share: That time as a share of the whole harm of its problem, or None if no share is predicted.
-        cost: What it costs.
+        gain_note: Why no gain is predicted, in a sentence, or "".
+        cost: What it costs besides the `restarts`, or why that is unknown.
         reserved_cores: The change in the CPU that the cluster reserves.
         restarts: The workloads whose pods restart.
         changes: The changes, in the order in which to apply them.
-        proposals: For a restraint, the changes that the culprit's owner is asked to review. They have no command,
-            and the rest of the plan does not count on them.
+        proposals: The changes that a workload's owner is asked to review: a restraint, or a higher limit whose
+            restart is not safe. They have no command, and the rest of the plan does not count on them.
         try_first: An in-place resize of one pod, which tests the remedy without a restart.
         options: The options that were compared, this action's first. It is empty for most advice.
         risks: What can go wrong after the changes.
@@ -695,6 +721,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     gain_s_per_day: float | None = None
     wait_gain_s_per_day: float | None = None
     gain_share: float | None = None
+    gain_note: str = ""
     cost: str = ""
     reserved_cores: float = 0.0
     restarts: list[str] = []
@@ -709,7 +736,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_fix(self) -> bool:
         """Whether it says what to change, and not merely what to look into."""
-        return bool(self.changes) or self.kind is ActionKind.RESTRAIN
+        return bool(self.changes or self.proposals) or self.kind is ActionKind.RESTRAIN
 
     def list_edits(self) -> list[Edit]:
         """Return the fields that its changes or its proposals set, in order. Mere advice has none."""

@@ -32,9 +32,11 @@ from featurestore.records.finding_parts import (
     Promise,
     Receipt,
     Reference,
+    Replicas,
     Severity,
     SlowRevision,
     WorstOccurrence,
+    WorstTimes,
 )
 from featurestore.records.incidents import (
     LASTING,
@@ -134,6 +136,7 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
         harm: What was lost in the reported period. The slowdown covers the whole history.
         impact: What its whole problem did to this victim in the worst hour of that period, if that was measured.
             See `featurestore.records.impact`.
+        worst_times: The same as a latency and a duration.
         severity: How much that matters.
         is_background: Whether that is too little to be listed. A problem is left out if all its findings are.
         stays_listed: Whether it is never background, because users have been shown it or have acted on it.
@@ -168,6 +171,7 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
     disruptions: int = 0
     harm: Harm = Harm()
     impact: float | None = None
+    worst_times: WorstTimes | None = None
     severity: Severity = Severity.INFO
     is_background: bool = False
     stays_listed: bool = False
@@ -350,7 +354,13 @@ class ServiceSlowdown(_Finding, frozen=True, kw_only=True):
 
 
 class OwnLoad(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.OWN_LOAD.value):
-    """A workload whose latency rises with its request rate. The slowdown is that of its worst periods."""
+    """A workload whose latency rises with its request rate. The slowdown is that of its worst periods.
+
+    Attributes:
+        replicas: Those of its longest period, if they were too few.
+    """
+
+    replicas: Replicas | None = None
 
 
 class OwnMemory(_Finding, frozen=True, kw_only=True, tag=Cause.OWN_MEMORY.value):
@@ -609,7 +619,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         problems: Each cause with all its victims, in the order of the first screen.
         risks: The workloads that use far more memory than they request, the largest excess first.
         alerts: What the service has alerted on, including the alerts that have ended. A scan has none.
-        plan: What to do, the worst harm first. Advice without changes, and the action for functions, come last.
+        plan: What to do, in the order of the problems.
         team_plans: By harmed namespace, the plan that changes and names only its own workloads. A scan has none.
         kept_plans: What the service remembers of `plan`, under "", and of `team_plans`. No report has any.
         term_choice: Which terms the webhook may add where any load hurts, once that is forecast. No report has it.

@@ -41,6 +41,7 @@ FINDING: Final = (
 #: The further fields of a finding whose victim is in the team. `foreign_callees` has cut the path of a dependency.
 OWN_LOSS: Final = (
     "harm",
+    "worst_times",
     "usage",
     "limit",
     "containers",
@@ -52,6 +53,7 @@ OWN_LOSS: Final = (
     "linked_id",
     "origin_cause",
     "fact",
+    "replicas",
     "request_s",
     "latency_cost_s_per_day",
     "wait_s",
@@ -78,6 +80,7 @@ OWN_ACTION: Final = (
     "gain_s_per_day",
     "wait_gain_s_per_day",
     "gain_share",
+    "gain_note",
     "cost",
     "reserved_cores",
     "restarts",

@@ -27,6 +27,7 @@ from featurestore.findings.ranking import Evidence, build_findings
 from featurestore.incidents.history.claims import list_claims, mark_windows
 from featurestore.problems.alerts import AlertOptions, update_alerts
 from featurestore.problems.grouping import add_problems, join_findings, link_actions
+from featurestore.problems.steps import insert_steps
 from featurestore.proofs import baseline_check, retest
 from featurestore.proofs.attempts import add_result, find_attempt, list_promises
 from featurestore.proofs.caller_states import follow_origins
@@ -152,9 +153,9 @@ def complete_findings(
     # Under which circumstances.
     claims = list_claims(evidence.incidents, _ALL_TIME)
     history = read_history(findings, mark_windows(windows, claims))
-    findings = add_measurements(findings, history, options.functions)
     excess = _find_excess(history, evidence.period, options)
     cluster, api_note = _read_cluster(findings, windows, options, has_risks=bool(excess))
+    findings = add_measurements(findings, history, options.functions, cluster.state.nodes if cluster else ())
 
     # Whether it is fixed or accepted.
     findings, retests = _add_states(findings, evidence, history, cluster, baseline, options.previous)
@@ -371,10 +372,8 @@ def _plan_functions(findings: Findings, options: AssessmentOptions) -> Findings:
     unresolved = [each for each in findings.findings if each.needs_action and _is_for_webhook(each, options)]
     if not unresolved:
         return findings
-    plan = list(findings.plan)
-    for action in function_remedy.propose(unresolved, options.mode, options.measure_reach(unresolved)):
-        plan.append(replace(action, rank=len(plan) + 1))
-    return replace(findings, plan=plan)
+    actions = function_remedy.propose(unresolved, options.mode, options.measure_reach(unresolved))
+    return replace(findings, plan=insert_steps(findings, actions))
 
 
 def _is_for_webhook(finding: NoisyNeighbour, options: AssessmentOptions) -> bool:

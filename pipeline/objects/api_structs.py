@@ -194,6 +194,7 @@ class NodeInfo(_Wire, frozen=True):
 
     architecture: str | None = None
     kernel: str | None = msgspec.field(default=None, name="kernelVersion")
+    os_image: str | None = msgspec.field(default=None, name="osImage")
 
 
 class NodeStatus(_Wire, frozen=True):

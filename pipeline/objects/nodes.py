@@ -101,6 +101,7 @@ def _to_record(node: api_structs.WireNode, bandwidth_label: str, disk_label: str
         disk_type=disk_type,
         network_bytes_per_s=bandwidth,
         kernel=info.kernel or None,
+        os_image=info.os_image or None,
     )
 
 

@@ -39,12 +39,14 @@ class Fix:
 
     Attributes:
         sentences: The advice.
+        notes: Why there is no simpler fix, and what to know before the `action`.
         pod_spec: A strategic merge patch for the pod's ``spec``.
         owner_spec: The same for the other fields of the workload's ``spec``.
         action: A change to another workload or to a node.
     """
 
     sentences: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
     pod_spec: Json = field(default_factory=dict)
     owner_spec: Json = field(default_factory=dict)
     action: Action | None = None
@@ -106,13 +108,12 @@ def _fix_workload(original: Turn, cluster: Cluster, obstacle: str = "") -> tuple
         moved, drawback = (turn, obstacle) if obstacle else _avoid_nodes(turn, risks, with_notes=with_notes)
         if not drawback:
             fix.pod_spec["affinity"] = moved.declared.spec["affinity"]
-            fix.sentences.append(f"Give the pod this affinity, with which the scheduler would avoid {nodes}.")
-            if not earlier:
-                fix.sentences.append("Otherwise the pod may take the place that the other fixes leave there.")
+            reason = "" if earlier else ", where the other fixes leave room for it"
+            fix.sentences.append(f"Give the pod this affinity, with which the scheduler would avoid {nodes}{reason}.")
             return fix, moved
     if original_risks:
-        fix.sentences.append(f"The pod cannot safely avoid {nodes}, because {drawback}.")
         _fix_cause(risks, fix, turn.replicas.workload)
+        fix.notes.insert(0, f"No affinity is offered to avoid {nodes}, because {drawback}.")
     return fix, turn
 
 
@@ -161,11 +162,11 @@ def _raise_limits(turn: Turn, fix: Fix, obstacle: str) -> Turn:
 
 def _unblock_rollout(turn: Turn, fix: Fix) -> None:
     if turn.member.target["kind"] == "Deployment" and turn.placement.wanted > 1:
-        fix.sentences.append("Let the update stop one old pod first. It then runs with one replica fewer.")
+        fix.sentences.append("Let the update stop one old pod first, and so run with one replica fewer.")
         fix.owner_spec["strategy"] = {"rollingUpdate": {"maxUnavailable": 1}}
     else:
         fix.sentences.append(
-            "Set maxUnavailable to 1 if an interruption is acceptable. Otherwise let two pods run at once."
+            "Set maxUnavailable to 1 if an interruption is acceptable, or else let two pods run at once."
         )
 
 
@@ -194,7 +195,7 @@ def _avoid_nodes(turn: Turn, risks: Sequence[Risk], *, with_notes: bool) -> tupl
             return turn if obstacle else moved, obstacle
     if not terms:
         return turn, "that would need a list of nodes, which is too long or would soon be out of date"
-    return turn, "the scheduler would still choose a node with a risk, for lack of others or to spread the replicas"
+    return turn, "the scheduler would still put a replica on a node with a risk"
 
 
 def _build_terms(turn: Turn, risks: Sequence[Risk]) -> Iterator[PodTerm | PreferredNodeTerm]:
@@ -236,15 +237,11 @@ def _fix_cause(risks: Sequence[Risk], fix: Fix, workload: str) -> None:
         actions = [action for action in actions if all(change.target != workload for change in action.changes)]
     if actions:
         fix.action = actions[0]
-        restart = [f"That restarts the pods of {join_names(fix.action.restarts)}."] if fix.action.restarts else []
-        fix.sentences += [
-            f"First fix that problem: {fix.action.title}",
-            *restart,
-            *fix.action.notes,
-            "Then check again.",
-        ]
+        restart = f"; that restarts {join_names(fix.action.restarts)}" if fix.action.restarts else ""
+        fix.sentences.append(f"{fix.action.title.removesuffix('.')}{restart}.")
+        fix.notes += fix.action.notes
     elif risks[0].kind is not RiskKind.MEMORY:
-        fix.sentences.append("First fix that problem; colocate scan shows how.")
+        fix.sentences.append("Before the release, fix that problem; colocate scan shows how.")
     elif risks[0].workload:
         fix.sentences.append(f"Raise the memory request of {risks[0].workload} to its peak, or add a node.")
     else:

@@ -77,7 +77,7 @@ def check_release(release: Release, at: datetime) -> list[Recommendation]:
             patch=fix.build_patch(turn),
             action=fix.action,
             unchecked=[*outlook.unchecked, *unchecked],
-            notes=[*outlook.notes, *notes],
+            notes=[*fix.notes, *outlook.notes, *notes],
         )
         evaluation = turn.member.evaluation
         recommendation = evaluation.to_recommendation()

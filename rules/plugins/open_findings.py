@@ -85,4 +85,4 @@ def _describe(finding: OpenFinding, workload: str) -> str:
         harm = f"{finding.aggressor} harms {finding.victim}"
     neighbours = [name for name in (finding.aggressor, finding.victim) if name != workload]
     place = f"{neighbours[0]} runs here" if len(neighbours) == 1 else "both run here"
-    return f" ({finding.severity}): {harm}, and {place}"
+    return f" ({finding.severity}, by its actual harm): {harm}, and {place}"

@@ -17,7 +17,7 @@ from featurestore.records.finding_parts import (
     ContentionKind,
     FindingState,
 )
-from featurestore.records.findings import NoisyNeighbour
+from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.incidents import SharedResource
 from featurestore.records.shortage_wording import SHORTAGE_WORDING
 from featurestore.records.verdicts import Signal
@@ -27,7 +27,7 @@ from rules.remedies.cpu_weights import build_model
 from rules.remedies.drafts import Draft, Option
 from rules.remedies.model.autoscalers import count_max_replicas
 from rules.remedies.options.reserve import list_memory_notes
-from rules.remedies.state import PlanState, count_nodes, join_names, list_victims
+from rules.remedies.state import PlanState, count_nodes, is_disruptive, join_names, list_victims
 
 _REASONS: Final = {
     ContentionKind.CPU_WAIT: "{victim} waits for a CPU: {evidence}.",
@@ -47,6 +47,8 @@ _MECHANISMS: Final = {
     ActionKind.ADD_NODES: "With more nodes, all pods can request the CPU that they use.",
     ActionKind.DRAIN_NODE: "The slowness belongs to the node, so it ends for the pods that leave.",
 }
+_UNKNOWN_COST: Final = "Unknown, because the owner chooses the change."
+_NO_COST: Final = "No running pod restarts."
 #: A sizing tool's request for an aggressor earns a warning if it adds this share to the victim's wait.
 _HARMFUL_WAIT: Final = 0.5
 
@@ -87,7 +89,7 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
     changes = list(draft.changes)
     if option.kind is ActionKind.SEPARATE:  # Only these name other workloads.
         changes = [_shorten_change(state, change) for change in changes]
-    return Action(
+    action = Action(
         id=action_id,
         kind=option.kind,
         title=shorten(option.title),
@@ -112,6 +114,21 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
         notes=list(map(shorten, dict.fromkeys(notes))),
         rejected=list(map(shorten, dict.fromkeys(option.rejected))),
     )
+    if action.gain_share is None:
+        action = replace(action, gain_note=shorten(_explain_missing_gain(action, option, resolved)))
+    if action.is_fix and not (action.cost or action.restarts):
+        action = replace(action, cost=_UNKNOWN_COST if action.kind is ActionKind.RESTRAIN else _NO_COST)
+    return action
+
+
+def _explain_missing_gain(action: Action, option: Option, resolved: Sequence[Finding]) -> str:
+    if option.doubt:
+        return f"Not predicted, because {option.doubt}."
+    if not action.is_fix:
+        return "Unknown, as is the cost, because this step is advice and not a specific change."
+    if any(map(is_disruptive, resolved)):
+        return "It aims to end the kills or failures. How many more would occur without it cannot be predicted."
+    return "Not predicted, because the data does not show how much of the harm this change would leave."
 
 
 def _shorten_change(state: PlanState, change: Change) -> Change:

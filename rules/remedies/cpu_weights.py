@@ -97,10 +97,10 @@ def build_model(state: PlanState, finding: NoisyNeighbour) -> WeightModel | None
 
 def predict_shares(
     before: PlanState, after: PlanState, findings: Iterable[NoisyNeighbour]
-) -> tuple[dict[Subject, float], tuple[str, ...]]:
-    """Return the share of each slowdown that the requests in `after` remove, and notes on those that are guesses."""
+) -> tuple[dict[Subject, float], str]:
+    """Return the share of each slowdown that the requests in `after` remove, and why any is a guess, or ""."""
     shares = {}
-    notes = []
+    doubt = ""
     for finding in findings:
         model = build_model(before, finding)
         if model is None:
@@ -109,8 +109,8 @@ def predict_shares(
         shares[finding.subject] = min(model.wait_share * relief, share_on_node([finding])[finding.subject])
         if model.doubt:
             shares[finding.subject] *= UNCERTAIN_GAIN
-            notes.append(f"The gain is not predicted, because {model.doubt}.")
-    return shares, tuple(notes)
+            doubt = doubt or model.doubt
+    return shares, doubt
 
 
 def with_true_requests(state: PlanState, finding: NoisyNeighbour) -> NoisyNeighbour:

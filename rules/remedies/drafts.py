@@ -28,6 +28,7 @@ class Draft:
         is_checked: Whether every safety rule could be checked.
         added_cores: The rise in the request of one pod, by workload.
         transitions: What the safety rules have judged.
+        is_proposal: Whether the changes are left to the workload's owner. See `Transition`.
     """
 
     state: PlanState
@@ -37,6 +38,7 @@ class Draft:
     is_checked: bool = True
     added_cores: Mapping[str, float] = field(default_factory=dict)
     transitions: tuple[Transition, ...] = ()
+    is_proposal: bool = False
 
     @property
     def reserved_cores(self) -> float:
@@ -79,6 +81,7 @@ class Option:
         draft: The changes.
         shares: The share of each finding's slowdown that it removes.
         is_predicted: Whether the shares are a prediction. Otherwise they only rank the options, and are not shown.
+        doubt: Why they are no prediction, as a clause, if there is a particular reason.
         cost: What it costs besides reserved CPU.
         reason: Why this is the remedy. For a noisy neighbour, the planner words it from the contention.
         mechanism: Why it works, if the usual sentence for its kind does not fit.
@@ -99,6 +102,7 @@ class Option:
     is_predicted: bool = True
     cost: str = ""
     reason: str = ""
+    doubt: str = ""
     mechanism: str = ""
     remedy: str = ""
     room_cores: float | None = None

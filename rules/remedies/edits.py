@@ -305,6 +305,8 @@ def _add(draft: Draft, transition: Transition, summary: str) -> Draft:
     """Check a transition, and append the changes that make it."""
     workload = transition.workload
     _require_own(draft.state, (workload, *transition.avoid))
+    if draft.is_proposal:
+        transition = replace(transition, is_proposal=True)
     doubts = check_safety(transition)
     step = Draft(replace(draft.state, cluster=transition.results[0]))
     step, cpu_targets = _keep_scaling_thresholds(step, transition)

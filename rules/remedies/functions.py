@@ -35,6 +35,7 @@ _RESIZE_NOTE: Final = (
     "The update replaces the action's warm pods. Put the size into the action's manifest too, or the next deployment"
     " reverts it."
 )
+_UNKNOWN_REACH: Final = "Not predicted, because it is unknown how many activations run in pods that the webhook sees."
 _GAIN_NOTE: Final = "The gain assumes that a node without the culprit has room."
 
 
@@ -125,7 +126,7 @@ def _add_reach(action: Action, findings: Sequence[NoisyNeighbour], reach: Webhoo
     """Scale the webhook's gain by the activations that it reaches, and append the resizes that pay off."""
     victims = [victim for victim in action.victims if victim in reach.starts]
     if not victims:
-        return [action]
+        return [replace(action, gain_note=_UNKNOWN_REACH)]
     gain = 0.0
     notes = []
     resizes = []
@@ -176,10 +177,10 @@ def _resize(function: str, starts: PodStarts, avoidable: Sequence[NoisyNeighbour
         id=identify_action(ActionKind.LEAVE_PREWARMED_PODS, function),
         kind=ActionKind.LEAVE_PREWARMED_PODS,
         title=(
-            f"Keep {function} out of prewarmed pods, which bypass the webhook: change its memory size from"
-            f" {starts.memory_mb} to {starts.unshared_memory_mb} MB."
+            f"Change the memory size of {function} from {starts.memory_mb} to {starts.unshared_memory_mb} MB, so that"
+            " it gets pods of its own, which the webhook can place."
         ),
-        reason="It needs no more memory, but no prewarmed pod has that size, so OpenWhisk creates a pod for it.",
+        reason="It needs no more memory. Prewarmed pods bypass the webhook, and none of them has the new size.",
         victims=[function],
         findings=[finding.rank for finding in avoidable],
         finding_ids=[finding.subject.id for finding in avoidable],

@@ -1,7 +1,7 @@
-"""Plan a fix for each problem, in the order of the harm that the problems do.
+"""Plan a fix for each problem, in the order of the list of problems.
 
 `rules.remedies.choice` selects the fix. Each action is planned on the cluster that the earlier changes leave. Where
-any load hurts, a forecast first answers all findings that follow the load at once
+any load hurts, one forecast answers all findings that follow the load
 (`rules.remedies.options.rebalance`). The service repeats the parts of its last plan that still hold
 (`rules.remedies.kept_fixes`).
 """
@@ -9,7 +9,7 @@ any load hurts, a forecast first answers all findings that follow the load at on
 from collections import defaultdict
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import structs
 
@@ -49,6 +49,13 @@ _MIN_TEAM_ROLLOUTS: Final = 200
 _FORECAST: Final = Remedy(lambda state, _: rebalance.propose(state), "No forecast")
 _TEAM_FALLBACK: Final = "We recommend the platform team's fix instead. Ask them first, and do not apply both."
 _UNCHECKED_TOGETHER: Final = "That change was checked without the other steps of this plan, which may need its room."
+
+
+class _Advice(NamedTuple):
+    """The forecast's `option` for some `findings` or, if that is None, the restraint of their culprit."""
+
+    findings: Sequence[Finding]
+    option: Option | None = None
 
 
 def add_plan(
@@ -140,7 +147,7 @@ def _relate_to_teams(state: PlanState, action: Action, team_plans: Mapping[str, 
     for team, plan in team_plans.items():
         for other in plan:
             if any(each.id == action.id for each in other.alternatives):
-                alternatives.append(Alternative(other.id, team, is_recommended=not action.changes))
+                alternatives.append(Alternative(other.id, team, is_recommended=not action.is_fix))
                 victims += [state.short_names.get(name, name) for name in other.victims]
     if alternatives and action.is_dead_end:
         teams = join_names(each.namespace for each in alternatives)
@@ -175,18 +182,21 @@ def build_state(
             if isinstance(finding, NoisyNeighbour):
                 finding = with_true_requests(state, finding)
         unresolved.append(finding)
-    return replace(state, unresolved=_sort_by_harm(state, unresolved))
+    positions = {problem.id: position for position, problem in enumerate(findings.problems)}
+    unresolved = _sort_by_harm(state, unresolved)
+    unresolved.sort(key=lambda finding: positions.get(finding.problem_id, len(positions)))
+    return replace(state, unresolved=unresolved)
 
 
 def _sort_by_harm(state: PlanState, causes: Sequence[Finding]) -> list[Finding]:
-    """Put the findings in the order of the report. Those that lost nothing in its period follow their estimates.
+    """Put the worst finding first. Those that lost nothing in the reported period follow their estimates.
 
     A victim is as urgent as the worst of its callers, and gets that one's severity.
     """
 
-    def rank(finding: Finding) -> tuple[bool, int, tuple[float, ...], float]:
+    def rank(finding: Finding) -> tuple[int, tuple[float, ...], float]:
         harms = [weigh_harm(each) for each in state.list_with_callers(finding) if each.harm.has_loss]
-        return is_disruptive(finding), finding.severity.level, max(harms, default=()), importance(finding)
+        return finding.severity.level, max(harms, default=()), importance(finding)
 
     rated = []
     for finding in causes:
@@ -237,16 +247,19 @@ def _make_plan(initial: PlanState, earlier: Sequence[PlanEntry], *, checks_all: 
     rollouts = initial.cluster.budget.remaining
     needs_forecast = True
     try:
-        while unresolved := plan.state.unresolved:
-            if needs_forecast and rebalance.is_forecast(plan.state, unresolved[0]):
-                needs_forecast = False
-                _resolve_load(plan)
-                plan.end_entry(unresolved)
-            elif unresolved[0].id in entry_of:
-                plan.repeat(entry_of[unresolved[0].id])
-            else:
-                _resolve_problem(plan, identify_group(unresolved[0]))
-                plan.end_entry(unresolved)
+        for cause in dict.fromkeys(map(identify_group, initial.unresolved)):
+            while members := plan.list_unresolved(cause):
+                unresolved = plan.state.unresolved
+                if needs_forecast and rebalance.is_forecast(plan.state, members[0]):
+                    needs_forecast = _resolve_load(plan, cause)
+                    plan.end_entry(unresolved)
+                elif members[0].id in entry_of:
+                    plan.repeat(entry_of[members[0].id])
+                else:
+                    _resolve_problem(plan, cause)
+                    plan.end_entry(unresolved)
+            answered = _add_waiting(plan, cause)
+            plan.end_entry([*answered, *plan.state.unresolved])
     except OutOfRollouts:
         if plan.state.unresolved:
             plan.add(Cause.UNKNOWN, advice.describe_remainder(plan.state, rollouts))
@@ -254,20 +267,24 @@ def _make_plan(initial: PlanState, earlier: Sequence[PlanEntry], *, checks_all: 
 
 
 class _Plan:
-    """The actions so far, the `state` that they leave, and the `entries` by which the service remembers them."""
+    """The actions so far, the `state` that they leave, and the `entries` by which the service remembers them.
+
+    `waiting` has the advice that the forecast has left for the turn of each later problem.
+    """
 
     def __init__(self, initial: PlanState) -> None:
         self.state = initial
         self.entries: list[PlanEntry] = []
+        self.waiting: dict[str, _Advice] = {}
         self._initial = initial
         self._unrecorded: list[KeptAction] = []
         self._new_ranks: dict[int, int] = {}
         self._actions: list[Action] = []
-        self._postponed: dict[Hashable, Action] = {}
+        self._advice: dict[Hashable, int] = {}
         self._steps: list[Step] = []
 
     def add(self, cause: str, option: Option, findings: Sequence[Finding] = ()) -> None:
-        """Append an action, also for some `findings` that already have one. Checks come last, unless pods died."""
+        """Append an action, also for some `findings` that already have one."""
         # A move that also separates a victim from a leak must not end the advice about the leak.
         resolved = option.list_resolved(self.state.unresolved)
         defects = {each.subject for each in resolved if restrain.is_defect(self.state, [each])}
@@ -283,9 +300,7 @@ class _Plan:
             required = find_prerequisites(self._initial, self._steps, option.draft)
         else:
             required = find_repeated_steps(self._steps, action.proposals)
-        is_urgent = is_disruptive(state.unresolved[0]) and option.kind is not ActionKind.PLAN_AGAIN
-        if action.is_fix or is_urgent:
-            action = structs.replace(action, rank=len(self._actions) + 1, requires=required)
+        action = structs.replace(action, rank=len(self._actions) + 1, requires=required)
         entry = KeptAction(
             action=action,
             remedy=option.remedy,
@@ -331,18 +346,30 @@ class _Plan:
         )
 
     def _append(self, kept: KeptAction) -> None:
-        if kept.action.rank:
-            self._actions.append(kept.action)
-        else:
-            self._postpone(kept.action, kept.topic)
+        """Append an action, or extend the same earlier advice. A team gets that for each of a victim's culprits."""
+        action = kept.action
+        position = len(self._actions)
+        if kept.topic:
+            position = self._advice.setdefault((action.kind, kept.topic, frozenset(action.victims)), position)
+        if position == len(self._actions):
+            self._actions.append(action)
+            return
+        earlier = self._actions[position]
+        fields = ("findings", "finding_ids", "notes", "rejected")
+        joined = {name: list(dict.fromkeys(getattr(earlier, name) + getattr(action, name))) for name in fields}
+        self._actions[position] = structs.replace(earlier, **joined)
 
     def _list_ids(self) -> set[str]:
-        return {action.id for action in (*self._actions, *self._postponed.values())}
+        return {action.id for action in self._actions}
 
     def _find_first_share(self, action: Action) -> float:
         """Return the share with which the same fix was first chosen, so that it cannot dwindle in small steps."""
         same = [each for each in self.state.kept if (each.action.id, each.action.title) == (action.id, action.title)]
         return same[0].share if same else 0.0
+
+    def list_unresolved(self, cause: str) -> list[Finding]:
+        """Return the findings of a problem that still need an action."""
+        return [finding for finding in self.state.unresolved if identify_group(finding) == cause]
 
     def close(self, cause: str, keep: Sequence[Finding] = ()) -> None:
         """Leave the rest of a problem, except `keep`, to the next plan, which sees what its fix has achieved."""
@@ -351,23 +378,14 @@ class _Plan:
 
     def list_actions(self) -> list[Action]:
         """Return all actions with their ranks."""
-        actions = [*self._actions, *self._postponed.values()]
-        return [structs.replace(each, rank=rank) for rank, each in enumerate(actions, 1)]
-
-    def _postpone(self, action: Action, topic: tuple[str, ...]) -> None:
-        """Append advice, or extend the same earlier advice, which a team gets for each of a victim's aggressors."""
-        key = (action.kind, topic or action.id, frozenset(action.victims))
-        if earlier := self._postponed.get(key):
-            fields = ("findings", "finding_ids", "notes", "rejected")
-            joined = {name: list(dict.fromkeys(getattr(earlier, name) + getattr(action, name))) for name in fields}
-            action = structs.replace(earlier, **joined)
-        self._postponed[key] = action
+        return [structs.replace(each, rank=rank) for rank, each in enumerate(self._actions, 1)]
 
 
-def _resolve_load(plan: _Plan) -> None:
-    """Add the forecast's action, and a restraint for each culprit that has filled a node.
+def _resolve_load(plan: _Plan, first: str) -> bool:
+    """Answer all problems that follow the load by the forecast, at the turn of the `first` of them.
 
-    A culprit that did most of the harm gets its whole fix first.
+    Each culprit that has filled a node is also restrained, at the turn of its own problem. If the first problem's
+    culprit did most of the harm, it gets its whole fix instead. Return whether the forecast is then still needed.
     """
     groups = defaultdict[str, list[Finding]](list)
     for finding in plan.state.unresolved:
@@ -377,33 +395,51 @@ def _resolve_load(plan: _Plan) -> None:
     culprits = {cause: group for cause, group in culprits.items() if any(each.incidents for each in group)}
     option, _ = try_remedy(_FORECAST, plan.state, ())
     if option is None:
-        return
-    total = sum(map(importance, plan.state.unresolved))
-    for cause, group in culprits.items():
-        if 2 * sum(map(importance, group)) > total and not option.draft.transitions:
-            fix = choose_options(plan.state, group)[0]
-            if fix.kind is not ActionKind.REDUCE_USAGE and not fix.nodes and fix.removes_most(group):
-                _resolve_problem(plan, cause)
-                option, _ = try_remedy(_FORECAST, plan.state, ())
-                break
-    if option is None:
-        return
+        return False
+    if first in culprits and not option.draft.transitions and _has_own_fix(plan.state, culprits[first]):
+        _resolve_problem(plan, first)
+        return True
     covered = option.list_resolved(plan.state.unresolved)
     for cause, group in culprits.items():
-        if group[0] in covered and (restraint := find_restraint(plan.state, group)[0]):
-            plan.add(cause, replace(restraint, compared=compare_options(plan.state, group, [restraint])), group)
-            covered = covered if option.draft.changes else [each for each in covered if each not in group]
-    if covered and (option.draft.changes or warrants_nodes(covered)):  # Mere information needs no advice.
+        if group[0] in covered and find_restraint(plan.state, group)[0]:
+            plan.waiting[cause] = _Advice(group)
+    unadvised = [finding for finding in covered if identify_group(finding) not in plan.waiting]
+    _add_waiting(plan, first)
+    if option.draft.changes:
         plan.add(Cause.NEIGHBOUR, option, covered)
+    elif warrants_nodes(unadvised):  # Mere information needs no advice.
+        plan.waiting[identify_group(unadvised[0])] = _Advice(unadvised, option)
     for cause in groups:
-        members = [finding for finding in plan.state.unresolved if identify_group(finding) == cause]
-        others = [finding for finding in members if not rebalance.is_forecast(plan.state, finding)]
+        others = [
+            finding for finding in plan.list_unresolved(cause) if not rebalance.is_forecast(plan.state, finding)
+        ]
         plan.close(cause, keep=others if sum(map(importance, others)) > sum(map(importance, groups[cause])) else ())
+    return False
+
+
+def _has_own_fix(state: PlanState, group: Sequence[Finding]) -> bool:
+    """Return whether a culprit does most of all harm, and has a fix that removes most of that without new nodes."""
+    if 2 * sum(map(importance, group)) <= sum(map(importance, state.unresolved)):
+        return False
+    fix = choose_options(state, group)[0]
+    return fix.kind is not ActionKind.REDUCE_USAGE and not fix.nodes and fix.removes_most(group)
+
+
+def _add_waiting(plan: _Plan, cause: str) -> Sequence[Finding]:
+    """Add the advice that waits for a problem's turn, if there is any. Return the findings that it answers."""
+    if cause not in plan.waiting:
+        return []
+    findings, option = plan.waiting.pop(cause)
+    if option:
+        plan.add(Cause.NEIGHBOUR, replace(option, draft=replace(option.draft, state=plan.state)), findings)
+    elif restraint := find_restraint(plan.state, findings)[0]:
+        plan.add(cause, replace(restraint, compared=compare_options(plan.state, findings, [restraint])), findings)
+    return findings
 
 
 def _resolve_problem(plan: _Plan, cause: str) -> None:
     """Add the fix for a problem, and an action for the memory requests that its victims still lack."""
-    members = [finding for finding in plan.state.unresolved if identify_group(finding) == cause]
+    members = plan.list_unresolved(cause)
     # A culprit that also slows itself down needs no fix of its own.
     group = [finding for finding in members if finding.victim != finding.subject.aggressor] or members
     if cause == BUSY_CLUSTER.id:

@@ -66,12 +66,22 @@ class Unchecked(Exception):
     """The safety of a change depends on something that is unknown. The message is a clause that says what."""
 
 
+class UnsafeRestart(Blocked):
+    """One of the `_RESTART_RULES` is broken. The message is a clause that says why."""
+
+
 def check_safety(change: Transition) -> list[str]:
     """Apply all rules, and return what could not be checked. Raises `Blocked` if the change breaks a rule."""
     doubts = []
     for rule in SAFETY_RULES:
+        if change.is_proposal and rule in _RESTART_RULES:
+            continue
         try:
             rule(change)
+        except Blocked as obstacle:
+            if rule in _RESTART_RULES:
+                raise UnsafeRestart(str(obstacle)) from None
+            raise
         except Unchecked as doubt:
             doubts.append(str(doubt))
     return doubts
@@ -542,6 +552,8 @@ SAFETY_RULES: Sequence[Callable[[Transition], None]] = (
     room_remains_to_roll_out,
     room_remains_for_runs,
 )
+#: These judge the replacement of the pods, and not their new values.
+_RESTART_RULES: Final = (disruption_budgets_hold, one_replica_keeps_running, pods_can_move)
 
 
 def _is_unready(pod: Json) -> bool:

@@ -30,6 +30,7 @@ class Transition:
         evicted_from: The node from which its pods are evicted, or "".
         request: A new request for memory or storage, and perhaps a new limit, instead of `cpu`.
         is_pooling: Whether it helps to form a pool for batch work, whose load and spread the forecast has judged.
+        is_proposal: Whether the workload's owner decides on the restart, so that no rule judges its downtime.
     """
 
     state: PlanState
@@ -40,6 +41,7 @@ class Transition:
     evicted_from: str = ""
     request: ContainerRequest | None = None
     is_pooling: bool = False
+    is_proposal: bool = False
 
     @property
     def cluster(self) -> Cluster:

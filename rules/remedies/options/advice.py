@@ -1,12 +1,13 @@
 """Say what to look into, for the causes that have no remedy or whose remedies are all blocked."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from featurestore.problems.titles import advise_on_place
+from featurestore.numeric.coincidence import happens_only_during, to_periods
+from featurestore.problems.titles import advise_on_place, advise_on_service
 from featurestore.records.causes import Cause
-from featurestore.records.finding_parts import ActionKind
+from featurestore.records.finding_parts import ActionKind, Fact, FactKind, Replicas
 from featurestore.records.findings import (
     Dependency,
     Finding,
@@ -16,6 +17,7 @@ from featurestore.records.findings import (
     OwnLoad,
     OwnMemory,
     SlowReplica,
+    Subject,
     Unexplained,
     UnknownCause,
     WorkOutsidePods,
@@ -26,8 +28,10 @@ from featurestore.records.shortage_wording import SHORTAGE_WORDING
 from pipeline.formats import format_bytes
 from pipeline.workload_names import FOREIGN_WORKLOAD
 from rules.remedies.drafts import Draft, Option
+from rules.remedies.model import autoscalers
+from rules.remedies.model.cluster import kind_of
 from rules.remedies.options import drain_node, raise_memory_limit
-from rules.remedies.state import PlanState, join_names, list_victims
+from rules.remedies.state import PlanState, join_names, list_victims, lost_seconds
 
 #: The kind, the title and the reason, by cause.
 _ADVICE: Final = {
@@ -54,18 +58,13 @@ _ADVICE: Final = {
     ),
     Cause.UNEXPLAINED: (
         ActionKind.CHECK_BACKEND,
-        "Check the databases and services behind {victims}, and what changed at those times.",
+        "Look for what {victims} share, such as a backend whose calls are not measured, or a change at those times.",
         "The data does not show that a neighbour, node, limit, rollout or load caused the slowdown.",
     ),
     Cause.SLOW_REPLICA: (
         ActionKind.MOVE_REPLICA,
         "Move the slow replicas of {victims} to other nodes.",
         "If they become faster there, the cause is the node or a steady neighbour on it.",
-    ),
-    Cause.OWN_LOAD: (
-        ActionKind.ADD_REPLICAS,
-        "Add replicas to {victims}, or scale up earlier.",
-        "Latency rises with the request rate.",
     ),
     Cause.ROLLOUT: (
         ActionKind.REVIEW_ROLLOUT,
@@ -84,10 +83,12 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
     if isinstance(worst, Dependency):
         return _advise_on_callee(state, worst, findings)
     findings = [each for each in findings if not isinstance(each, Dependency)]  # Callers have nothing to change.
+    if isinstance(worst, Unexplained) and (replicas := _read_lost_replicas(worst.fact)):
+        return _advise_replicas(state, worst.victim, replicas, dict.fromkeys(subjects, 1.0))
     if isinstance(worst, Unexplained):  # Its callers would get the same advice again.
         return replace(_advise_by_cause(state, findings), shares=dict.fromkeys(subjects, 1.0))
-    if isinstance(worst, OwnLoad) and worst.origin:
-        return _advise_balancing(state, worst)
+    if isinstance(worst, OwnLoad):
+        return _advise_balancing(state, worst) if worst.origin else _advise_on_load(state, worst)
     if isinstance(worst, OwnMemory):
         return _advise_memory_request(state, worst)
     if isinstance(worst, MemoryLimit):
@@ -120,13 +121,20 @@ def _advise_by_cause(state: PlanState, findings: Sequence[Finding]) -> Option:
     )
     if suspects:
         kind = ActionKind.EXAMINE_NODE
-        title = f"Check whether {join_names(suspects)} slows down {{victims}} on {{nodes}}."
+        title = f"Check whether {_join_suspects(suspects)} slows down {{victims}} on {{nodes}}."
         reason = "Its usage grew while the replica was slow. Pause or move it, and see whether the replica recovers."
         topic += (*suspects, *nodes)
     elif isinstance(worst, Unexplained) and worst.fact:
         title = advise_on_place(worst.victim, worst.fact)
         reason = "That changed at the time of the harm, but the data does not prove that it was the cause."
         topic += (worst.victim,)
+    elif isinstance(worst, Unexplained) and len(list_victims(findings)) == 1:
+        title = advise_on_service(worst.victim, None)
+    elif isinstance(worst, SlowReplica) and worst.origin and not state.team:
+        title = (
+            f"Move the replicas of {{victims}} off {{nodes}}, where {_escape(worst.origin)}, or replace those nodes."
+        )
+        reason = "No fast replica runs on such a node. If the moved ones become faster, that difference is the cause."
     elif aggressor and list_victims(findings) == [aggressor]:
         title = "Spread the replicas of {victims} over more nodes, or run fewer at once."
         if state.cluster.is_spread(aggressor):
@@ -153,6 +161,16 @@ def _advise_by_cause(state: PlanState, findings: Sequence[Finding]) -> Option:
     )
 
 
+def _join_suspects(names: Sequence[str]) -> str:
+    """Join names for a verb in the singular."""
+    return " or ".join(names)
+
+
+def _escape(text: str) -> str:
+    """Protect a node's own text from `str.format`."""
+    return text.replace("{", "{{").replace("}", "}}")
+
+
 def describe_remainder(state: PlanState, rollouts: float) -> Option:
     """Stand in for the actions that the plan did not reach within its number of rollouts."""
     count = len(state.unresolved)
@@ -171,7 +189,7 @@ def _advise_examination(
 ) -> Option:
     """Name the next thing to look at. No pod is proven guilty, so nothing is changed."""
     nodes = join_names(sorted(finding.node for finding in findings))
-    suspects = join_names([name for name in worst.suspects if not state.is_foreign(name)])
+    suspects = _join_suspects([name for name in worst.suspects if not state.is_foreign(name)])
     wording = SHORTAGE_WORDING.get(worst.resource)
     reason = f"{worst.detail[:1].upper()}{worst.detail[1:]}."
     if wording:
@@ -200,12 +218,64 @@ def _advise_examination(
 def _advise_on_callee(state: PlanState, worst: Dependency, findings: Sequence[Finding]) -> Option:
     """Point to the origin of inherited delay. A team learns nothing about one that is not its own."""
     *callers, origin = show_path(worst.path, worst.address, lambda name: not state.is_foreign(name))
-    title = advise_on_place(origin, worst.fact if origin == worst.path[-1] else None)
-    reason = f"The calls of {callers[-1]} to it took longer. More replicas of the callers would only wait as well."
+    fact = worst.fact if origin == worst.path[-1] else None
     shares = {finding.subject: 1.0 for finding in findings}
+    if replicas := _read_lost_replicas(fact):
+        return _advise_replicas(state, origin, replicas, shares)
+    title = advise_on_place(origin, fact)
+    reason = f"The calls of {callers[-1]} to it took longer. More replicas of the callers would only wait as well."
     topic = (worst.cause, origin)
     return Option(
         ActionKind.CHECK_BACKEND, title, Draft(state), shares, is_predicted=False, reason=reason, topic=topic
+    )
+
+
+def _read_lost_replicas(fact: Fact | None) -> Replicas | None:
+    return fact.replicas if fact and fact.kind is FactKind.REPLICAS else None
+
+
+def _advise_on_load(state: PlanState, finding: OwnLoad) -> Option:
+    """Advise more replicas, unless the workload lost more time in its calls while it was slow."""
+    shares = {finding.subject: 1.0}
+    for calls in state.findings.other_causes:
+        if not isinstance(calls, Dependency) or calls.victim != finding.victim:
+            continue
+        periods = to_periods(finding.periods)
+        if lost_seconds(calls) > lost_seconds(finding) and happens_only_during(periods, to_periods(calls.periods)):
+            callee = show_path(calls.path, calls.address, lambda name: not state.is_foreign(name))[1]
+            title = f"Fix the slow calls of {finding.victim} to {callee} before you add replicas."
+            reason = "It lost more time in those calls, and more replicas would send even more of them at once."
+            return Option(ActionKind.CHECK_BACKEND, title, Draft(state), shares, False, reason=reason)
+    return _advise_replicas(state, finding.victim, finding.replicas, shares)
+
+
+def _advise_replicas(
+    state: PlanState, workload: str, replicas: Replicas | None, shares: Mapping[Subject, float]
+) -> Option:
+    """Name the number of replicas, and the object that decides it."""
+    amount = f"{replicas.needed:,} replicas" if replicas else "more replicas"
+    target = f"{amount} of {workload} instead of {replicas.actual:,}" if replicas else f"{amount} of {workload}"
+    title = f"Run {target} at such times."
+    if autoscaler := next(iter(autoscalers.list_horizontal(state.cluster, workload)), None):
+        most = autoscaler["spec"].get("maxReplicas", 0)
+        is_at_maximum = replicas is not None and replicas.needed > most
+        means = (
+            f"raise its maxReplicas from {most}" if is_at_maximum else "lower its target, or raise its minReplicas"
+        )
+        title = f"Let the autoscaler {autoscaler['metadata']['name']} run {target} at such times: {means}."
+    elif kind_of(workload) in ("StatefulSet", "DaemonSet"):
+        title = f"Send fewer requests to {workload} or, if further replicas can share its work, run {amount}."
+    return Option(
+        ActionKind.ADD_REPLICAS,
+        title,
+        Draft(state),
+        shares,
+        is_predicted=False,
+        doubt="the data shows only that each replica would have its usual load again",
+        cost="Each further replica reserves its requests.",
+        reason="It was slow while each replica had more requests than usual.",
+        risks=["If it waits for a backend whose calls are not measured, more replicas can make that backend slower."],
+        topic=(workload,),
     )
 
 

@@ -9,7 +9,7 @@ from featurestore.records.findings import OvercommittedNode
 from pipeline.formats import format_number
 from rules.remedies.drafts import Draft, Option
 from rules.remedies.edits import require_order, set_request
-from rules.remedies.state import Blocked, PlanState, count_nodes, join_names, warrants_nodes
+from rules.remedies.state import Blocked, PlanState, count_nodes, describe_step, join_names, warrants_nodes
 
 
 def propose(state: PlanState, findings: Sequence[OvercommittedNode]) -> Option | None:
@@ -92,5 +92,7 @@ def describe_correction(draft: Draft) -> str:
     """Return the title of a draft that raises CPU requests to the usage."""
     workloads = join_names(draft.added_cores)
     if len(draft.added_cores) == 1:
-        return f"Raise the CPU request of {workloads} to its usage."
+        new = draft.state.request_of(workloads)
+        step = describe_step(new - draft.added_cores[workloads], new)
+        return f"Raise the CPU request of {workloads} to its usage: {step}."
     return f"Raise the CPU requests of {workloads} to their usage, in this order."

@@ -1,7 +1,6 @@
 """Lower the CPU request of an aggressor whose owner has agreed to that. The safety rules check the consent."""
 
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Final
 
 from featurestore.records.finding_parts import ActionKind
@@ -37,8 +36,9 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
         raise Blocked(f"other containers decide the request of {aggressor}")
     if not draft.is_checked:
         raise Blocked(f"it could not be checked whether anything depends on the request of {aggressor}")
-    shares, doubts = predict_shares(state, draft.state, findings)
-    draft = replace(draft, notes=draft.notes + doubts)
+    shares, doubt = predict_shares(state, draft.state, findings)
     title = f"Lower the CPU request of {aggressor} from {format_cores(old)} to {format_cores(new)}."
     losers = f"{aggressor}: CPU on full nodes"
-    return Option(ActionKind.LOWER_REQUEST, title, draft, shares, is_predicted=not doubts, cost=_COST, losers=losers)
+    return Option(
+        ActionKind.LOWER_REQUEST, title, draft, shares, is_predicted=not doubt, doubt=doubt, cost=_COST, losers=losers
+    )

@@ -2,11 +2,12 @@
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from featurestore.records.finding_parts import ActionKind
 from featurestore.records.findings import CpuLimit
-from pipeline.formats import format_change
 from pipeline.objects.cluster_state import Throttling
 from rules.remedies.drafts import Draft, Option
 from rules.remedies.edits import set_cpu
@@ -20,6 +21,7 @@ from rules.remedies.model.pod_cpu import (
     read_settings,
     round_up,
 )
+from rules.remedies.options.own_limit import change_or_propose
 from rules.remedies.state import Blocked, PlanState, describe_step, join_names
 
 #: A container counts as throttled from this part of the worst container's share of throttled periods.
@@ -28,6 +30,10 @@ _MIN_RELATIVE_THROTTLING: Final = 0.25
 MIN_RISE: Final = 1.2
 #: Some throttling remains with any limit.
 _MAX_SHARE: Final = 0.95
+_REASON: Final = (
+    "Its latency rises while its limit throttles it. The real gain can be larger, because its latency metric omits"
+    " the time that requests wait to be accepted."
+)
 
 
 def propose(state: PlanState, findings: Sequence[CpuLimit]) -> Option:
@@ -50,21 +56,27 @@ def propose(state: PlanState, findings: Sequence[CpuLimit]) -> Option:
     rejected = []
     for new in (wanted, *reversed(smaller)):
         try:
-            draft = set_cpu(Draft(state), workload, _raise_limits(state, workload, limits, new))
+            option = change_or_propose(state, workload, partial(_build_option, finding, limits, new))
         except Blocked as reason:
             rejected.append(str(reason))
             continue
         share = (1 - old / new) / (1 - old / wanted)
-        return Option(
-            ActionKind.RAISE_LIMIT,
-            f"Raise the CPU limit of {_name_subject(state, workload, limits)}: {describe_step(old, new)}.",
-            draft,
-            {finding.subject: min(share, _MAX_SHARE)},
-            cost="It can take more CPU from its node in a peak.",
-            reason=_explain(finding),
-            rejected=rejected[:1],
-        )
+        return replace(option, shares={finding.subject: min(share, _MAX_SHARE)}, rejected=rejected[:1])
     raise Blocked(rejected[0])
+
+
+def _build_option(finding: CpuLimit, limits: Mapping[str, float], new: float, draft: Draft) -> Option:
+    state = draft.state
+    workload = finding.victim
+    step = describe_step(max(limits.values()), new)
+    return Option(
+        ActionKind.RAISE_LIMIT,
+        f"Raise the CPU limit of {_name_subject(state, workload, limits)}: {step}.",
+        set_cpu(draft, workload, _raise_limits(state, workload, limits, new)),
+        shares={},
+        cost="It can take more CPU from its node in a peak.",
+        reason=_REASON,
+    )
 
 
 def read_throttling(state: PlanState, workload: str) -> dict[str, Throttling]:
@@ -120,10 +132,3 @@ def _name_subject(state: PlanState, workload: str, limits: Mapping[str, float]) 
     if len(settings) == 1 or WHOLE_POD in limits:
         return workload
     return f"{join_names(limits)} in {workload}"
-
-
-def _explain(finding: CpuLimit) -> str:
-    return (
-        f"Its latency changes by up to {format_change(finding.slowdown)} while its limit throttles it. The real"
-        " gain can be larger, because its latency metric omits the time that requests wait to be accepted."
-    )

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final, NamedTuple
 
 from featurestore.records.finding_parts import ActionKind, WorstOccurrence
@@ -12,6 +13,7 @@ from rules.remedies import edits
 from rules.remedies.drafts import Draft, Option
 from rules.remedies.model.pod_cpu import Amounts, list_containers, read_amounts, read_running
 from rules.remedies.model.reservations import MEMORY, format_quantity, round_up_bytes
+from rules.remedies.options.own_limit import change_or_propose
 from rules.remedies.state import Blocked, PlanState, importance
 
 #: A killed container has not shown how much it needs, so its limit is multiplied by this.
@@ -53,7 +55,8 @@ def propose(state: PlanState, findings: Sequence[MemoryLimit]) -> Option:
     [(container, old)] = killed
     limit = round_up_bytes(_FACTOR * old.limit)
     request = limit if old.request == old.limit else old.limit
-    option = _build_option(state, workload, container, old, Amounts(request, limit))
+    build = partial(_build_option, workload, container, old, Amounts(request, limit))
+    option = change_or_propose(state, workload, build)
     risk = "The container was killed before it showed how much it needs, so this limit may still be too low."
     return replace(option, shares={finding.subject: 1.0}, reason=explain(finding), mechanism=_MECHANISM, risks=[risk])
 
@@ -63,7 +66,9 @@ def propose_for_rereading(state: PlanState, findings: Sequence[Finding]) -> Opti
     rereading = find_rereading(findings)
     if rereading is None:
         return None
-    option = _build_option(state, rereading.occurrence.culprit.workload, *double_limit(state, rereading.occurrence))
+    option = _build_option(
+        rereading.occurrence.culprit.workload, *double_limit(state, rereading.occurrence), Draft(state)
+    )
     mechanism = "The higher request makes the scheduler reserve the additional memory."
     return replace(
         option, shares=rereading.shares, reason=REREADING_REASON, mechanism=mechanism, risks=[REREADING_RISK]
@@ -109,9 +114,10 @@ def has_room_for_cache(state: PlanState, occurrence: WorstOccurrence) -> bool:
     return not limit or limit > (1 + _PAGE_TOLERANCE) * culprit.rereading_limit
 
 
-def _build_option(state: PlanState, workload: str, container: str, old: Amounts, new: Amounts) -> Option:
+def _build_option(workload: str, container: str, old: Amounts, new: Amounts, draft: Draft) -> Option:
     """Return the change with its title and cost. The caller says what it resolves, and why."""
-    draft = edits.raise_memory_limit(Draft(state), workload, container, new)
+    state = draft.state
+    draft = edits.raise_memory_limit(draft, workload, container, new)
     has_several = len(list_containers(state.next_pod(workload)["spec"])) > 1
     subject = f"the container {container} of {workload}" if has_several else workload
     step = f"{format_quantity(old.limit)} → {format_quantity(new.limit)}"

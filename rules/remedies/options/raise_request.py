@@ -113,13 +113,14 @@ def _build_option(state: PlanState, requests: Mapping[str, float]) -> Option:
         else:
             raised[victim] = draft.state.request_of(victim)
     helped = [finding for victim in raised for finding in state.list_suffered_by(victim)]
-    shares, doubts = predict_shares(state, draft.state, helped)
+    shares, doubt = predict_shares(state, draft.state, helped)
     return Option(
         ActionKind.RAISE_REQUEST,
         f"Raise the CPU request of {join_names(raised)} to {_describe_range(raised.values())}.",
-        replace(draft, notes=draft.notes + doubts),
+        draft,
         shares,
-        is_predicted=not doubts,
+        is_predicted=not doubt,
+        doubt=doubt,
         losers="Other busy pods: CPU on full nodes",
         rejected=rejected,
     )

@@ -117,13 +117,13 @@ def _has_many_causes(findings: Sequence[Finding]) -> bool:
 
 def _advise_without_forecast(state: PlanState, covered: Sequence[Finding]) -> Option:
     """A fix for each problem would pass the load on to other services, and its requests would leave pods Pending."""
-    note = "No gain can be stated, because the forecast does not reproduce the recorded loss."
     return Option(
         ActionKind.REDUCE_USAGE,
         "Lower the CPU load of the nodes: run less batch work at once, or try more nodes and measure again.",
-        Draft(state, notes=(note,)),
+        Draft(state),
         {finding.subject: 1.0 for finding in covered},
         is_predicted=False,
+        doubt="the forecast does not reproduce the recorded loss",
         reason=_REASON,
         mechanism=_NODE_MECHANISM,
     )

@@ -338,9 +338,14 @@ def _advise_less_cpu(
     shares = {each.subject: relief * each.contention.wait_share for each in waiting if each.contention}
     room = f"room for {format_two_digits(room_cores)}" if room_cores else "no room, so the node stays busy"
     reason = f"It used {format_two_digits(load.cores)} cores on {load.node}, where the other pods leave {room}."
-    # Nothing shows how much of a slowdown on other nodes follows from the waiting on this one.
-    is_predicted = not any(each.remote_slowdown for each in waiting)
-    return replace(_advise(state, title, shares, reason), room_cores=load.room, is_predicted=is_predicted)
+    option = replace(_advise(state, title, shares, reason), room_cores=load.room)
+    if any(each.remote_slowdown for each in waiting):
+        doubt = (
+            f"replicas on other nodes slowed down too. On {load.node}, it removes about {format_share(relief)} of the"
+            " waiting for a CPU"
+        )
+        return replace(option, doubt=doubt)
+    return replace(option, is_predicted=True)
 
 
 def _limit_action_pods(
