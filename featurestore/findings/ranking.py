@@ -38,6 +38,7 @@ from featurestore.records.findings import (
     SlowReplica,
     SlowRollout,
     Subject,
+    Unexplained,
 )
 from featurestore.records.hourly_loss import HOURLY_LOSS
 from featurestore.records.incidents import HarmKind, Incident, IncidentVictim, ResourceKind, rank_harm
@@ -316,7 +317,7 @@ def shorten_names(findings: Findings) -> dict[str, str]:
         names |= {outcome.victim, outcome.aggressor}
     for finding in findings.all_causes:
         names |= {finding.subject.aggressor, finding.victim}
-        if isinstance(finding, NodeFinding):
+        if isinstance(finding, NodeFinding | Unexplained):
             names.update(finding.suspects)
         if isinstance(finding, Dependency):
             names.update([*finding.path, finding.culprit])

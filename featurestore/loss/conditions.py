@@ -78,6 +78,13 @@ class Conditions:
         return self._traffic.compare(self._traffic.attempts, self._traffic.pod_s)
 
     @cached_property
+    def met_request_rate(self) -> Level:
+        """The same at the replica that a request met. It also rises if the requests crowd onto a few replicas."""
+        traffic = self._traffic
+        attempts = traffic.row_requests + np.fmax(traffic.read("failed_requests"), 0.0)
+        return self._average(attempts / traffic.read("seconds"))
+
+    @cached_property
     def cpu_time(self) -> Level:
         """The CPU seconds for each request."""
         traffic = self._traffic
@@ -299,9 +306,12 @@ class Conditions:
         if len(slow) < 2:  # A single node differs from the others in many ways by chance.
             return None
         nodes = to_frame(self._traffic.windows.select(["node", "node_type", "zone"])).groupby("node").first()
-        of_windows = {"node type": nodes["node_type"].dropna().to_dict(), "zone": nodes["zone"].dropna().to_dict()}
+        of_windows: NodeTraits = {
+            trait: dict(zip(nodes.index, nodes[column].fillna(""), strict=True))
+            for trait, column in (("node type", "node_type"), ("zone", "zone"))
+        }
         for trait, values in {**traits, **of_windows}.items():
-            of_slow, of_fast = ({values[node] for node in group if values.get(node)} for group in (slow, fast))
+            of_slow, of_fast = (set(filter(None, map(values.get, group))) for group in (slow, fast))
             if len(of_slow) == 1 and of_fast and of_slow.isdisjoint(of_fast):
                 return NodeDifference(trait, of_slow.pop(), sorted(of_fast))
         return None

@@ -257,7 +257,7 @@ class Causes:
         """
         # No queue forms in a replica that is nearly always without a request.
         is_used = self._traffic.latency_s >= IMPACT.min_running_share * self._traffic.pod_s
-        rise = self.conditions.request_rate.log_rise * is_used
+        rise = self.conditions.met_request_rate.log_rise * is_used
         similar = np.log1p(IMPACT.own_cause)
         order = np.argsort(-rise, kind="stable")[: np.count_nonzero(rise)]
         if not np.any(rise > similar):

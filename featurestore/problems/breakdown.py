@@ -310,10 +310,8 @@ def _build_breakdown(answer: Findings, cluster: Findings, measured: MeasuredRang
             suspect = names[shortage.suspects[0].workload]
             summary += f" Possibly related: an incident on {shortage.node} at that time. Suspect: {suspect}."
         elif others := _list_slow_together(main, cluster):
-            slow = (
-                f"{join_workloads(others, names, 2)} {'was' if len(others) == 1 else 'were'} slow at the same times"
-            )
-            summary += f" {slow}, possibly because of a shared backend."
+            slow = join_workloads(others, names, 2)
+            summary += f" At the same times, {slow} slowed down too, possibly because of a shared backend."
         has_no_lead = main.cause is Cause.UNEXPLAINED and not shortage
         if (related or has_no_lead) and measured.mean_s and not measured.has_timed_calls:
             notes.insert(0, _SETTLING_METRIC.format(name))

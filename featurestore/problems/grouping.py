@@ -39,6 +39,7 @@ from featurestore.records.findings import (
     OtherCause,
     ServiceSlowdown,
     SlowRollout,
+    Unexplained,
     UnknownCause,
 )
 from featurestore.records.incidents import LASTING, HarmKind, Incident, SharedResource
@@ -161,8 +162,8 @@ def find_coinciding_problem(findings: Findings, periods: _Periods) -> Problem | 
 
 def _can_explain(shortage: Incident, finding: Finding) -> bool:
     if finding.cause is Cause.OWN_LOAD or not finding.resource:
-        # A culprit's load is what filled the node, so its own slowdown is the same problem.
-        return any(culprit.workload == finding.victim for culprit in shortage.culprits)
+        # The load of a culprit or a crowd is what filled the node, so their own slowdown is the same problem.
+        return any(each.workload == finding.victim for each in (*shortage.culprits, *shortage.crowd))
     return (shortage.node, shortage.resource) == (finding.subject.node, finding.resource)
 
 
@@ -367,7 +368,7 @@ def _list_crowd(findings: Sequence[Finding]) -> list[str]:
 
 def list_suspects(finding: Finding) -> list[str]:
     """Return the workloads that may be to blame for a finding without an aggressor."""
-    return finding.suspects if isinstance(finding, NodeFinding) else []
+    return finding.suspects if isinstance(finding, NodeFinding | Unexplained) else []
 
 
 def _list_nodes(finding: Finding, incidents: Mapping[str, Incident]) -> list[str]:

@@ -35,6 +35,7 @@ from featurestore.arrow_conversion import (
 )
 from featurestore.loss.conditions import Conditions, NodeTraits
 from featurestore.loss.traffic import Measurements
+from featurestore.numeric.coincidence import MIN_AGREEMENT, coincides, measure_agreement, to_periods
 from featurestore.numeric.latency import is_plausible_latency
 from featurestore.numeric.quantiles import sample_quantiles
 from featurestore.proofs.fixes import MeasuredValue
@@ -95,7 +96,7 @@ _CLEAR_STALL: Final = 0.05
 _HARDLY_WAITS: Final = 1 / 3
 _RECENT: Final = timedelta(minutes=15)
 _MAX_UNDERREQUESTED: Final = 8
-_MAX_NODE_NAMES: Final = 5
+_MAX_NAMES: Final = 5
 #: The memory before this many of the latest kills is examined, if it has enough windows.
 _MAX_KILLS: Final = 20
 _MIN_GROWTH_WINDOWS: Final = 8
@@ -171,6 +172,27 @@ class History:
             return None
         traffic = self._measurements.read_traffic(workload)
         return Conditions(traffic).count_replicas(traffic.clock.select(period))
+
+    def find_coinciding_jobs(self, periods: Sequence[tuple[datetime, datetime]]) -> list[str]:
+        """Return the batch workloads that ran in each of several slow periods, which make up most of their runs."""
+        if len(periods) < 2:
+            return []
+        slow = to_periods(periods)
+        return [
+            name
+            for name, runs in self._batch_runs.items()
+            if runs.shape[1] < 2 * len(periods)
+            and measure_agreement(slow, runs) >= MIN_AGREEMENT
+            and coincides(slow, runs)
+        ]
+
+    @cached_property
+    def _batch_runs(self) -> dict[str, Floats]:
+        if not len(self.windows):
+            return {}
+        cluster = self._measurements
+        names = sorted(filter(is_batch, cluster.workloads))
+        return {name: cluster.clock.list_periods(cluster.read_traffic(name).pod_s > 0) for name in names}
 
     def describe_slow_nodes(self, replicas: Sequence[SlowReplica], traits: NodeTraits) -> str:
         """Return what sets the nodes of one workload's slow replicas apart, such as "the kernel is 6.13.2", or ""."""
@@ -375,9 +397,9 @@ def _list_pressure_gaps(windows: pa.Table) -> Iterator[str]:
 
 def _name_nodes(is_selected: "pd.Series[bool]") -> str:
     names = sorted(filter(None, is_selected.index[is_selected].dropna()))
-    text = ", ".join(names[:_MAX_NODE_NAMES])
-    if len(names) > _MAX_NODE_NAMES:
-        text += f" and {len(names) - _MAX_NODE_NAMES:,} more nodes"
+    text = ", ".join(names[:_MAX_NAMES])
+    if len(names) > _MAX_NAMES:
+        text += f" and {len(names) - _MAX_NAMES:,} more nodes"
     return text
 
 
@@ -586,6 +608,9 @@ def _measure_other_cause(
         replicas = history.count_replicas(finding.victim, Period(*longest)) if longest else None
         origin = _describe_imbalance(add_logarithms(history.rows(finding.victim)))
         return replace(finding, origin=origin, replicas=replicas)
+    if isinstance(finding, Unexplained):
+        jobs = [name for name in history.find_coinciding_jobs(finding.periods) if name != finding.victim]
+        finding = replace(finding, suspects=jobs[:_MAX_NAMES])
     if isinstance(finding, Dependency | Unexplained) and finding.periods:
         place = finding.path[-1] if isinstance(finding, Dependency) else finding.victim
         return replace(finding, fact=history.find_main_fact(place, Period(*finding.periods[-1]), traits))

@@ -402,9 +402,11 @@ class Unexplained(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.UNEXPLAI
 
     Attributes:
         fact: The main way in which its last period differed from the usual, if there is any.
+        suspects: The batch workloads whose runs began and ended with its periods, wherever they ran.
     """
 
     fact: Fact | None = None
+    suspects: list[str] = []
 
 
 class Crowding(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.CROWDING.value):

@@ -116,6 +116,8 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
     )
     if action.gain_share is None:
         action = replace(action, gain_note=shorten(_explain_missing_gain(action, option, resolved)))
+    if option.nodes and not action.cost:
+        action = replace(action, cost=f"The price of {count_nodes(option.nodes)}.")
     if action.is_fix and not (action.cost or action.restarts):
         action = replace(action, cost=_UNKNOWN_COST if action.kind is ActionKind.RESTRAIN else _NO_COST)
     return action

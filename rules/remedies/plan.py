@@ -440,8 +440,10 @@ def _add_waiting(plan: _Plan, cause: str) -> Sequence[Finding]:
 def _resolve_problem(plan: _Plan, cause: str) -> None:
     """Add the fix for a problem, and an action for the memory requests that its victims still lack."""
     members = plan.list_unresolved(cause)
-    # A culprit that also slows itself down needs no fix of its own.
-    group = [finding for finding in members if finding.victim != finding.subject.aggressor] or members
+    # A culprit that also slows itself down needs no fix of its own, unless that harm is the most severe.
+    group = [finding for finding in members if finding.victim != finding.subject.aggressor]
+    if not group or members[0].severity.level > group[0].severity.level:
+        group = members
     if cause == BUSY_CLUSTER.id:
         group = _select_largest_part(group)
     *first_options, last = options = _list_options(plan.state, group)

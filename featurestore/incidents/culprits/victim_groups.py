@@ -19,7 +19,8 @@ def group_harms(
 ) -> list[list[PodHarm]]:
     """Group the harm of the victims for which the same workloads took the resource, alone and together.
 
-    A victim that took the resource itself is left out, unless there is no other.
+    A victim that took the resource itself is left out, unless there is no other. If the others only waited, its
+    replicas that answered more slowly are a group of their own, because that may be most of the harm.
     """
     by_workload = defaultdict(list)
     for harm in harms:
@@ -36,12 +37,20 @@ def group_harms(
         return list_accusable(own_episode, victims, consumers) if victims else None
 
     agreeing = defaultdict(list)
+    takers = []
     for of_workload in by_workload.values():
         accusable = find_accusable(of_workload)
         if accusable is not None:
             agreeing[accusable].append(of_workload)
+        elif sum(harm.is_linked and harm.slow.any() for harm in of_workload) > 1:
+            takers.append(of_workload)
     groups = []
     for accusable in sorted(agreeing, key=len):
         joined = [harm for of_workload in agreeing[accusable] for harm in of_workload]
         groups += [joined] if find_accusable(joined) == accusable else agreeing[accusable]
-    return groups or [list(harms)]
+    if not groups:
+        return [list(harms)]
+    have_only_waited = not any(
+        harm.casualties or (harm.slow | harm.failing).any() for each in groups for harm in each
+    )
+    return groups + takers if have_only_waited else groups

@@ -116,10 +116,13 @@ def _advise_by_cause(state: PlanState, findings: Sequence[Finding]) -> Option:
     kind, title, reason = _ADVICE[cause]
     topic: tuple[str, ...] = (cause,)
     is_dead_end = False
-    suspects = (
-        [name for name in worst.suspects if not state.is_foreign(name)] if isinstance(worst, SlowReplica) else []
-    )
-    if suspects:
+    named = (name for each in findings if isinstance(each, SlowReplica | Unexplained) for name in each.suspects)
+    suspects = [name for name in dict.fromkeys(named) if not state.is_foreign(name)]
+    if suspects and isinstance(worst, Unexplained):
+        title = f"Check whether {_join_suspects(suspects)} loads a backend of {{victims}}."
+        reason = "Its runs began and ended with the slow times. Shift its schedule, and see whether they follow."
+        topic += tuple(suspects)
+    elif suspects and isinstance(worst, SlowReplica):
         kind = ActionKind.EXAMINE_NODE
         title = f"Check whether {_join_suspects(suspects)} slows down {{victims}} on {{nodes}}."
         reason = "Its usage grew while the replica was slow. Pause or move it, and see whether the replica recovers."
