@@ -150,7 +150,8 @@ def _select_problems(
     def is_notable(finding: Finding) -> bool:
         if measured.mean_s is None and finding.harm.wait_s:
             return True
-        is_felt = finding.severity is not Severity.INFO or (finding.impact or 0.0) >= IMPACT.info
+        is_delayed = bool(finding.request_s) and (finding.impact or 0.0) >= IMPACT.info
+        is_felt = is_delayed or finding.severity is not Severity.INFO
         return not finding.is_background and (is_felt or finding.id in steady)
 
     costs = _sum_by_problem(answer.all_causes)

@@ -387,7 +387,8 @@ def test_pod_without_a_safe_change_gets_the_fix_of_the_culprit():
     problems = [problem(action=0, victims=[WEB])]
     [outlook] = check(manifest(replicas=2), workload(HOG, ["b1"]), problems=problems, plan=plan)
     assert (outlook.answer, outlook.patch, outlook.action.title) == ("risky", None, f"Change {HOG}.")
-    assert "fewer zones" in outlook.advice
+    assert outlook.advice == f"Change {HOG}."
+    assert "fewer zones" in outlook.notes[0]
 
 
 @pytest.mark.parametrize(("image", "answer"), [({}, "yes"), ({"image": "v2"}, "risky")])

@@ -94,6 +94,8 @@ def test_custom_resource_without_a_workload_is_unknown(capsys):
     Path("store.yaml").write_text("{apiVersion: db.example/v1, kind: Store, metadata: {name: big}}")
     assert [main(["recommend", "-f", "store.yaml", "--fail-on", each]) for each in ("risky", "unknown")] == [0, 1]
     assert capsys.readouterr().out.startswith("Unknown")
+    main(["recommend", "-f", "store.yaml", "-o", "json"])
+    assert [(each["name"], each["answer"]) for each in json.loads(capsys.readouterr().out)] == [("big", "unknown")]
 
 
 @pytest.mark.slow

@@ -5,11 +5,13 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
+from colocation_advisor.report.blocks import Item, ProblemCard
 from colocation_advisor.report.html import render_report
 from colocation_advisor.report.markdown import render_markdown
-from colocation_advisor.report.plan_outline import Detail, outline_action, tabulate_edits
+from colocation_advisor.report.outline import outline_edits
+from colocation_advisor.report.plan_outline import Detail, outline_action
 from colocation_advisor.report.terminal import render_details, render_summary
-from featurestore.records.finding_parts import Action, ActionKind, BaselineCheck, Change, Edit, SideEffect
+from featurestore.records.finding_parts import Action, BaselineCheck, Change, Edit, SideEffect
 from featurestore.records.findings import Findings, Neighbours, NotAssessed
 from tests.support.sample_findings import UNTIL
 
@@ -75,14 +77,15 @@ def test_patch_cannot_end_its_markdown_fence() -> None:
     assert "````yaml\nspec:\n  cpu: '```'\n````" in render_markdown(FINDINGS, 10)
 
 
-def test_the_table_has_the_present_value_if_a_hidden_step_sets_the_same_field() -> None:
-    def raise_request(old: str, new: str) -> Action:
+def test_the_table_has_the_steps_that_a_fix_requires() -> None:
+    def raise_request(rank: int, old: str, new: str, *requires: int) -> Action:
         change = Change("web", "", edits=[Edit("web", "CPU request", old, new)])
-        return Action(kind=ActionKind.RAISE_REQUEST, title="", reason="", victims=[], changes=[change])
+        return replace(ACTION, rank=rank, requires=list(requires), changes=[change])
 
-    plan = [raise_request("100m", "250m"), raise_request("250m", "500m")]
-    [table] = tabulate_edits(plan[1:], {}, plan=plan)
-    assert table.rows == [("web", "CPU request", "100m", "500m")]
+    plan = [raise_request(1, "100m", "250m"), replace(ACTION, rank=2), raise_request(3, "250m", "500m", 1)]
+    card = ProblemCard(None, None, "", "", Item("Fix", ""), plan[2])
+    [table] = outline_edits(plan, [card], {}, 10).blocks
+    assert table.rows == [("1", "web", "CPU request", "100m", "250m"), ("3", "web", "CPU request", "250m", "500m")]
 
 
 @pytest.mark.parametrize("detail", Detail)

@@ -115,7 +115,7 @@ def test_a_hot_cluster_has_its_worst_problem_in_the_first_24_lines(monkeypatch: 
     assert re.search(
         "CRITICAL leak .* Fix: Request memory.*share of the load", " ".join(" ".join(lines[:24]).split())
     )
-    assert re.findall(r"(hog-\d+) \(", " ".join(" ".join(lines).split())) == ["hog-70", "hog-80", "hog-90"]
+    assert "too small to list: some delay from hog-70, hog-80, hog-90." in " ".join(" ".join(lines).split())
 
 
 def test_ten_critical_problems_are_shown_even_if_they_exceed_the_screen() -> None:
@@ -161,7 +161,10 @@ def test_an_action_begins_with_its_change_and_risk_and_folds_the_rest() -> None:
     action = replace(FIX, risks=["It may stall."], notes=["Mind the quota."], options=options)
     main, notes, compared, undo = outline_action_page(action, {}, 1)
     edits, risk, commands, _ = main.blocks
-    assert edits.rows == [("db", "memory request", "none", "2Gi"), ("leak", "memory request", "64Mi", "3Gi")]
+    assert edits.rows == [
+        ("1", "db", "memory request", "none", "2Gi"),
+        ("1", "leak", "memory request", "64Mi", "3Gi"),
+    ]
     assert (risk.text, commands.lines) == ("It may stall.", ["kubectl a &&", "kubectl b"])
     assert [section.is_collapsed for section in (main, notes, compared, undo)] == [False, True, True, True]
     assert compared.blocks[0].headers == ["Option", "#Restarts"]

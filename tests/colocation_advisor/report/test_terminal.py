@@ -51,7 +51,7 @@ def test_summary_of_1000_workloads_fits_50_lines_with_whole_actions(
     assert [line for line in lines if "kubectl" in line or len(line) > columns] == [
         f"   $ {command}" for command in commands[:2]
     ]
-    later_steps = sum("12 changes" in line for line in lines)
+    later_steps = sum(line.startswith(("2. Do it.", "3. Do it.")) for line in lines)
     assert later_steps == 2
     assert f"{9 - later_steps} more actions, 1,000 suspected pairs" in " ".join(map(str.strip, lines))
 

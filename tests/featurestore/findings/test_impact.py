@@ -141,3 +141,29 @@ def test_problems_are_ranked_by_severity_then_latency_before_waiting_then_impact
 
 def test_a_finding_that_users_know_stays_listed_below_the_thresholds() -> None:
     assert rate(MinuteLoss().slow_down(PAIR, range(-60, 0), 1.01), replace(PAIR, stays_listed=True)) == "info"
+
+
+@pytest.mark.parametrize(
+    ("loss", "effect"),
+    [
+        # Half of the requests take 600 ms in two spells. The mild hours between them do not count.
+        (
+            MinuteLoss()
+            .slow_down(PAIR, range(-170, -150), 6, share=0.5)
+            .slow_down(PAIR, range(-120, -60), 1.05)
+            .slow_down(PAIR, range(-30, -20), 6, share=0.5),
+            "100 → 350 ms for 30 min.",
+        ),
+        (
+            MinuteLoss().slow_down(PAIR, range(-100, -95), 3, share=1 / 40),
+            "100 → 105 ms for 5 min (a warning, because one replica took 3 times as long).",
+        ),
+        (
+            MinuteLoss(usual_s=0.001).slow_down(PAIR, range(-120, -60), 1.5),
+            "1 → 1.5 ms for 60 min (only info, because a request lost less than 1 ms).",
+        ),
+    ],
+)
+def test_a_title_has_the_worst_latency_its_duration_and_what_else_rates_it(loss: MinuteLoss, effect: str) -> None:
+    [problem] = judge(loss)
+    assert problem.title.endswith(f": {effect}")

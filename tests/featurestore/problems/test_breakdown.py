@@ -18,7 +18,7 @@ from featurestore.loss.service_rows import measure_services
 from featurestore.problems.breakdown import explain_range
 from featurestore.problems.grouping import add_problems, join_findings
 from featurestore.problems.measured_range import RangeHistory, read_range_history
-from featurestore.records.finding_parts import Breakdown
+from featurestore.records.finding_parts import Action, Breakdown
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import HOUR, to_loss_table
 from featurestore.store.database import Store
@@ -237,3 +237,15 @@ def test_a_team_sees_nothing_behind_a_call_to_another_namespace(tmp_path: Path) 
     answer = ask(FRONT, visible, Findings())
     assert (answer.place, answer.facts) == ("host", None)
     assert not any(word in json.dumps(msgspec.to_builtins(answer)) for word in ("secret", "vault", "throttl"))
+
+
+def test_an_answer_leaves_out_a_listed_problem_that_hardly_harmed_the_range() -> None:
+    """The neighbour made the pods wait for a second in the range, in which the requests were as fast as usual."""
+    history = build_history([pod(API, step(20, 20))])
+    row = {"hour": RANGE.since, "source": "windows", "cause": "neighbour", "victim": API, "aggressor": HOG}
+    row |= {"resource": "cpu", "wait_s": 1.0, "last_seen": RANGE.until}
+    pair = NoisyNeighbour(victim=API, aggressor=HOG, resource="cpu", slowdown=0.1, stays_listed=True)
+    step_of_pair = Action(rank=1, kind="separate", title="", reason="", victims=[API], finding_ids=[pair.id])
+    findings = add_problems(Findings(findings=[pair], plan=[step_of_pair]))
+    answer = explain_range(findings, history, API, RANGE, to_loss_table(pd.DataFrame([row])), WHOLE.until)
+    assert (answer.problems, answer.plan) == ([], [])

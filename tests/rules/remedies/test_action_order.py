@@ -3,8 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from featurestore.records.finding_parts import Action
+from featurestore.problems.grouping import add_problems
+from featurestore.problems.steps import insert_steps, select_steps
+from featurestore.records.finding_parts import Action, ActionKind, Harm, Severity
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, Unexplained
+from rules.remedies import functions
 from rules.remedies.plan import add_plan
 from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, container, usage, workload
 
@@ -39,10 +42,29 @@ def test_second_change_of_a_workload_requires_only_the_first() -> None:
     assert [(action.restarts, action.requires) for action in actions] == [([WEB], []), ([CART], []), ([WEB], [1])]
 
 
-def test_errors_come_first_and_advice_without_changes_last() -> None:
-    backend = Unexplained(victim=HOG, slowdown=3.0, latency_cost_s_per_day=9000)
-    actions = plan(pair(WEB, HOG, 900), replace(pair(CART, ETL, 1), disruptions=1), other_causes=[backend])
-    assert [action.victims for action in actions] == [[CART], [WEB], [HOG]]
+def test_the_steps_follow_the_list_even_if_the_first_is_only_advice() -> None:
+    backend = Unexplained(victim=ETL, severity=Severity.CRITICAL, harm=Harm(request_s=5))
+    # The list ranks by the worst hour, in which the victim with the smaller total lost more.
+    pairs = [replace(pair(WEB, HOG, 900), impact=0.2), replace(pair(CART, ETL, 100), impact=0.9)]
+    findings = add_problems(Findings(findings=pairs, other_causes=[backend]))
+    actions = plan(*pairs, other_causes=[backend], problems=findings.problems)
+    assert [(action.rank, action.victims) for action in actions] == [(1, [ETL]), (2, [CART]), (3, [WEB])]
+    assert "database" not in actions[0].title
+
+
+def test_an_answer_renumbers_its_steps_and_keeps_their_prerequisites() -> None:
+    advice = Action(kind=ActionKind.REDUCE_USAGE, title="", reason="", victims=[])
+    steps = [replace(advice, rank=rank, id=name) for rank, name in enumerate("abcd", 1)]
+    steps[3] = replace(steps[3], requires=[2])
+    selected = select_steps(steps, [steps[3], steps[0]])
+    assert [(each.rank, each.id, each.requires) for each in selected] == [(1, "b", []), (2, "d", [1]), (3, "a", [])]
+
+
+def test_the_step_for_a_function_comes_at_the_turn_of_its_problem() -> None:
+    pairs = [replace(pair(WEB, HOG, 9), impact=0.2), replace(pair("guest/lookup", ETL, 9), impact=0.9)]
+    findings = add_problems(Findings(findings=pairs, plan=plan(pairs[0])))
+    steps = insert_steps(findings, functions.propose(pairs[1:], "observe"))
+    assert [(each.rank, each.victims) for each in steps] == [(1, ["guest/lookup"]), (2, [WEB])]
 
 
 @pytest.mark.slow

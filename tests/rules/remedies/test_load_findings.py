@@ -16,8 +16,9 @@ import pytest
 from msgspec.structs import replace
 
 from featurestore.findings.cluster_load import ClusterLoad, read_cluster_load
+from featurestore.problems.grouping import add_problems
 from featurestore.records.finding_parts import Action, Harm, Severity
-from featurestore.records.findings import Findings, SlowNode
+from featurestore.records.findings import Crowding, Findings, SlowNode
 from featurestore.records.load_curves import LoadCurve
 from featurestore.records.verdicts import Reason
 from pipeline.records import Node, Period
@@ -37,6 +38,7 @@ from tests.support.plan_clusters import (
     build_findings,
     container,
     edited,
+    find_hog,
     workload,
 )
 
@@ -358,3 +360,15 @@ def test_a_pool_that_was_formed_is_recognised_and_not_proposed_again():
 def test_members_accept_only_slowdowns_among_themselves(victim, harm, is_accepted):
     finding = replace(FINDINGS.findings[0], victim=victim, harm=harm)
     assert batch_pool.is_accepted_harm(form_pool(), finding) == is_accepted
+
+
+def test_a_restraint_waits_for_the_turn_of_its_problem():
+    """The busy cluster is listed first, so the forecast's action precedes the advice to the culprit's owner."""
+    findings = find_hog([WEB])
+    burst = replace(findings.findings[0], incidents=["1"])
+    busy = Crowding(victim=API, severity=Severity.CRITICAL, latency_cost_s_per_day=5000)
+    findings = add_problems(replace(findings, findings=[burst], other_causes=[busy]))
+    actions = add_plan(
+        findings, build(edited(workload(HOG, NODES, container(request="4")), CONSENT)), load=record()
+    ).plan
+    assert [action.kind for action in actions] == ["batch_pool", "restrain"]
