@@ -27,7 +27,7 @@ from featurestore.records.findings import CpuLimit, Finding, Findings, NoisyNeig
 from featurestore.records.hourly_loss import Remainder
 from featurestore.records.impact import IMPACT, Spell
 from featurestore.records.verdicts import PRESSURES
-from pipeline.formats import format_duration, format_two_digits
+from pipeline.formats import format_duration
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
 
@@ -360,30 +360,30 @@ def _explain_information(findings: Sequence[Finding], delay: Delay, impact: floa
 
 def measure_worst_times(findings: Sequence[Finding], delay: Delay) -> WorstTimes:
     """Describe the delay of one group of findings by a latency and a duration, and say what else rates it."""
-    is_slow = delay.flag_worst_times()
-    minutes = delay.minutes[is_slow]
-    latency_s = None
-    if requests := delay.usual.count_requests(minutes):
-        usual_s = float(delay.usual.look_up(minutes).sum())
-        latency_s = (usual_s / requests, (usual_s + float(delay.lost_s[is_slow].sum())) / requests)
-    seconds = 60.0 * len(minutes) if delay.is_exact and len(minutes) else None
-    return WorstTimes(seconds=seconds, latency_s=latency_s, remark=_explain_severity(findings, delay))
-
-
-def _explain_severity(findings: Sequence[Finding], delay: Delay) -> str:
     impact = float(delay.measure_impacts().max())
     reason = _explain_information(findings, delay, impact)
     if findings[0].has_consent:
         reason = "it has agreed to share its nodes"
-    if reason:
-        return f"only info, because {reason}" if impact >= IMPACT.warning else ""
-    if impact >= IMPACT.critical and not (delay.is_waiting or delay.usual.has_enough_requests):
-        return "not critical, because it had few requests"
-    is_slow = delay.flag_spells(delay.replica_factor, IMPACT.slow_replica)
-    if impact < IMPACT.warning and is_slow.any():
-        factor = format_two_digits(delay.replica_factor[is_slow].max())
-        return f"a warning, because one replica took {factor} times as long"
-    return ""
+    has_slow_replica = delay.flag_spells(delay.replica_factor, IMPACT.slow_replica)
+    is_slow = delay.flag_worst_times()
+    factor = delay.service_factor
+    remark = ""
+    if reason and impact >= IMPACT.warning:
+        remark = f"only info, because {reason}"
+    elif impact >= IMPACT.critical and not (delay.is_waiting or delay.usual.has_enough_requests):
+        remark = "not critical, because it had few requests"
+    elif not reason and impact < IMPACT.warning and has_slow_replica.any():
+        is_slow = has_slow_replica
+        factor = delay.replica_factor
+        remark = "only on some replicas, but a warning for those"
+
+    minutes = delay.minutes[is_slow]
+    latency_s = None
+    if requests := delay.usual.count_requests(minutes):
+        usual_s = delay.usual.look_up(minutes)
+        latency_s = (float(usual_s.sum()) / requests, float(usual_s @ factor[is_slow]) / requests)
+    seconds = 60.0 * len(minutes) if delay.is_exact and len(minutes) else None
+    return WorstTimes(seconds=seconds, latency_s=latency_s, remark=remark)
 
 
 def _rate_without_delay(findings: Sequence[Finding]) -> Severity | None:

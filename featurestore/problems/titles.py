@@ -73,7 +73,9 @@ def advise_on_service(service: str, fact: Fact | None) -> str:
     """Say where to look if a service was slow for no known reason, and none of its timed calls has that time."""
     if fact:
         return advise_on_place(service, fact)
-    return f"Profile {service} or trace a slow request, because no measured call explains the added time."
+    return (
+        f"Look inside {service} for locks or pauses, with a profile or a trace; no measured call explains the delay."
+    )
 
 
 def write_title(problem: Problem, findings: Sequence[Finding], names: Names) -> str:

@@ -324,6 +324,8 @@ class Harm(msgspec.Struct, frozen=True, kw_only=True):
 class WorstTimes(msgspec.Struct, frozen=True, kw_only=True):
     """The minutes in which a problem slowed a victim down at least half as much as in its worst hour.
 
+    If only a slow replica makes the problem a warning, the minutes and the latency are those of its spell.
+
     Attributes:
         seconds: Their total length, or None if the loss is known only by the hour.
         latency_s: The usual mean latency of all replicas, and that with this problem's delay. None for waiting.

@@ -71,7 +71,9 @@ def test_three_times_the_traffic_needs_three_times_the_replicas(objects: list[li
 
 def test_a_service_that_waits_for_its_database_gets_no_replicas() -> None:
     calls = pd.DataFrame({"time": TIMES, "seconds": 60.0, "caller": WEB, "callee": "db.example"})
-    calls = calls.assign(address="db.example", calls=step(1200, 3600), duration_s=step(1200 * 0.01, 3600 * 0.2), is_confirmed=True)
+    calls = calls.assign(
+        address="db.example", calls=step(1200, 3600), duration_s=step(1200 * 0.01, 3600 * 0.2), is_confirmed=True
+    )
     findings = diagnose([pod(node, step(20, 240), step(600, 1800)) for node in "ab"], calls=calls)
     assert "db.example" in findings.plan[0].title
     assert "add_replicas" not in [action.kind for action in findings.plan]

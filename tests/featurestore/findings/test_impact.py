@@ -156,7 +156,7 @@ def test_a_finding_that_users_know_stays_listed_below_the_thresholds() -> None:
         ),
         (
             MinuteLoss().slow_down(PAIR, range(-100, -95), 3, share=1 / 40),
-            "100 → 105 ms for 5 min (a warning, because one replica took 3 times as long).",
+            "100 → 300 ms for 5 min (only on some replicas, but a warning for those).",
         ),
         (
             MinuteLoss(usual_s=0.001).slow_down(PAIR, range(-120, -60), 1.5),
