@@ -56,9 +56,13 @@ class _UsualTime:
         first: The first minute since the epoch.
         seconds: That time in each minute from then on.
         requests: The requests in each minute, or None if the time is that of running and waiting.
+        actual_s: The time that they really took in each hour, or 0 where that is unknown.
     """
 
-    def __init__(self, first: int, seconds: Floats, requests: Floats | None = None) -> None:
+    def __init__(
+        self, first: int, seconds: Floats, requests: Floats | None = None, actual_s: Floats | None = None
+    ) -> None:
+        self._actual_s = actual_s
         self._first = first
         self._seconds = seconds
         self._total_s = np.append(0.0, np.cumsum(seconds))
@@ -81,6 +85,19 @@ class _UsualTime:
 
     def count_requests(self, minutes: Ints) -> float:
         return 0.0 if self._requests is None else float(np.diff(self._requests)[minutes - self._first].sum())
+
+    def measure_steady_share(self, minutes: Ints, lost_s: Floats) -> float:
+        """Return the share of the usual time that is itself a part of some loss, as on a node that is always slow."""
+        if self._actual_s is None:
+            return 0.0
+        hours = np.bincount((minutes - self._first) // MINUTES_PER_HOUR, lost_s, len(self._actual_s))
+        usual_s = self._seconds.reshape(-1, MINUTES_PER_HOUR).sum(axis=1)
+        is_known = (hours > 0) & (self._actual_s > 0) & (usual_s > 0)
+        if not is_known.any():
+            return 0.0
+        counted_twice_s = np.minimum(usual_s + hours - self._actual_s, hours)[is_known].sum()
+        share = float(counted_twice_s / usual_s[is_known].sum())
+        return share if IMPACT.info <= share < 1 else 0.0
 
     def find_hours(self, minutes: Ints) -> tuple[Ints, Ints, Floats]:
         """Return the start, the end and the usual time of the hour that ends with each minute.
@@ -223,7 +240,9 @@ class _LossColumns:
         if is_waiting:
             return _UsualTime(first, sum_minutes(self.running_s, self.pod_s, self.affected_pod_s))
         seconds = sum_minutes(self.usual_s, self.latency_s - self.request_s, self.usual_s)
-        return _UsualTime(first, seconds, sum_minutes(self.requests, self.requests, self.affected_requests))
+        requests = sum_minutes(self.requests, self.requests, self.affected_requests)
+        actual_s = shares.sum_by_minute(self.latency_s, first, count).reshape(-1, MINUTES_PER_HOUR).sum(axis=1)
+        return _UsualTime(first, seconds, requests, actual_s)
 
     def sum_delay(self, rows: Ints, usual: _UsualTime, hours_with_latency: Ints, *, is_waiting: bool) -> Delay:
         """Return the delay in some rows of one victim, each of which has a loss."""
@@ -366,7 +385,8 @@ def measure_worst_times(findings: Sequence[Finding], delay: Delay) -> WorstTimes
         reason = "it has agreed to share its nodes"
     has_slow_replica = delay.flag_spells(delay.replica_factor, IMPACT.slow_replica)
     is_slow = delay.flag_worst_times()
-    factor = delay.service_factor
+    calm_s = delay.usual.look_up(delay.minutes) * (1 - delay.usual.measure_steady_share(delay.minutes, delay.lost_s))
+    slow_s = calm_s + delay.lost_s
     remark = ""
     if reason and impact >= IMPACT.warning:
         remark = f"only info, because {reason}"
@@ -374,14 +394,13 @@ def measure_worst_times(findings: Sequence[Finding], delay: Delay) -> WorstTimes
         remark = "not critical, because it had few requests"
     elif not reason and impact < IMPACT.warning and has_slow_replica.any():
         is_slow = has_slow_replica
-        factor = delay.replica_factor
+        slow_s = calm_s * delay.replica_factor
         remark = "only on some replicas, but a warning for those"
 
     minutes = delay.minutes[is_slow]
     latency_s = None
     if requests := delay.usual.count_requests(minutes):
-        usual_s = delay.usual.look_up(minutes)
-        latency_s = (float(usual_s.sum()) / requests, float(usual_s @ factor[is_slow]) / requests)
+        latency_s = (float(calm_s[is_slow].sum()) / requests, float(slow_s[is_slow].sum()) / requests)
     seconds = 60.0 * len(minutes) if delay.is_exact and len(minutes) else None
     return WorstTimes(seconds=seconds, latency_s=latency_s, remark=remark)
 

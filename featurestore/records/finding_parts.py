@@ -328,7 +328,7 @@ class WorstTimes(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         seconds: Their total length, or None if the loss is known only by the hour.
-        latency_s: The usual mean latency of all replicas, and that with this problem's delay. None for waiting.
+        latency_s: The mean latency of all replicas without this problem's delay, and with it. None for waiting.
         remark: What set the severity if the size of the delay did not, as a clause, or "".
     """
 

@@ -153,6 +153,8 @@ def _total_cost(findings: Sequence[NoisyNeighbour]) -> float:
 
 
 def _object_to_resize(starts: PodStarts, avoidable: Sequence[NoisyNeighbour], *, is_enabled: bool) -> str:
+    if all(finding.is_background for finding in avoidable):
+        return "its harm is too small for a step of its own"
     if starts.unshared_memory_mb is None:
         return "OpenWhisk may not allow a larger one"
     if starts.saved_s_per_day is None:

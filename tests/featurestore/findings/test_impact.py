@@ -1,5 +1,6 @@
 """What is listed and how severe it is, from the loss of each minute. By default, a request takes 100 ms."""
 
+import pyarrow.compute as pc
 import pytest
 from msgspec.structs import replace
 
@@ -167,3 +168,14 @@ def test_a_finding_that_users_know_stays_listed_below_the_thresholds() -> None:
 def test_a_title_has_the_worst_latency_its_duration_and_what_else_rates_it(loss: MinuteLoss, effect: str) -> None:
     [problem] = judge(loss)
     assert problem.title.endswith(f": {effect}")
+
+
+def test_a_steady_cost_is_not_added_to_a_usual_latency_that_includes_it() -> None:
+    """Requests always take 100 ms, of which a slow node causes 20."""
+    node = SlowNode(victim=WEB, node="n1", slowdown=0.25)
+    loss = MinuteLoss().slow_down(node, range(-180, 0), 1.2).build()
+    is_traffic = pc.equal(loss["cause"], "traffic")
+    actual_s = pc.if_else(is_traffic, loss["usual_latency_s"], None)
+    loss = loss.set_column(loss.column_names.index("latency_s"), "latency_s", actual_s)
+    [problem] = add_problems(add_harm(Findings(other_causes=[node]), loss, Period(UNTIL - DAY, UNTIL))).problems
+    assert problem.title.endswith(": 80 → 100 ms for 3 h.")
