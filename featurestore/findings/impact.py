@@ -21,11 +21,12 @@ from featurestore.arrow_conversion import to_codes, to_floats, to_mask
 from featurestore.findings.loss_rows import index_subjects, select_causes
 from featurestore.numeric.minutes import MINUTES_PER_HOUR, MinuteIndex, flag_lasting
 from featurestore.records.causes import CAUSES, Cause
-from featurestore.records.finding_parts import Severity
+from featurestore.records.finding_parts import Severity, WorstTimes
 from featurestore.records.findings import CpuLimit, Finding, NoisyNeighbour
 from featurestore.records.hourly_loss import Remainder
 from featurestore.records.impact import IMPACT, Spell
 from featurestore.records.verdicts import PRESSURES
+from pipeline.formats import format_duration
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
 
@@ -54,9 +55,13 @@ class _UsualTime:
         first: The first minute since the epoch.
         seconds: That time in each minute from then on.
         requests: The requests in each minute, or None if the time is that of running and waiting.
+        actual_s: The time that they really took in each hour, or 0 where that is unknown.
     """
 
-    def __init__(self, first: int, seconds: Floats, requests: Floats | None = None) -> None:
+    def __init__(
+        self, first: int, seconds: Floats, requests: Floats | None = None, actual_s: Floats | None = None
+    ) -> None:
+        self._actual_s = actual_s
         self._first = first
         self._seconds = seconds
         self._total_s = np.append(0.0, np.cumsum(seconds))
@@ -76,6 +81,22 @@ class _UsualTime:
 
     def look_up(self, minutes: Ints) -> Floats:
         return self._seconds[minutes - self._first]
+
+    def count_requests(self, minutes: Ints) -> float:
+        return 0.0 if self._requests is None else float(np.diff(self._requests)[minutes - self._first].sum())
+
+    def measure_steady_share(self, minutes: Ints, lost_s: Floats) -> float:
+        """Return the share of the usual time that is itself a part of some loss, as on a node that is always slow."""
+        if self._actual_s is None:
+            return 0.0
+        hours = np.bincount((minutes - self._first) // MINUTES_PER_HOUR, lost_s, len(self._actual_s))
+        usual_s = self._seconds.reshape(-1, MINUTES_PER_HOUR).sum(axis=1)
+        is_known = (hours > 0) & (self._actual_s > 0) & (usual_s > 0)
+        if not is_known.any():
+            return 0.0
+        counted_twice_s = np.minimum(usual_s + hours - self._actual_s, hours)[is_known].sum()
+        share = float(counted_twice_s / usual_s[is_known].sum())
+        return share if IMPACT.info <= share < 1 else 0.0
 
     def find_hours(self, minutes: Ints) -> tuple[Ints, Ints, Floats]:
         """Return the start, the end and the usual time of the hour that ends with each minute.
@@ -106,6 +127,7 @@ class Delay:
         per_request_s: The most that it added to an affected request, on average over an hour.
         usual: The victim's usual time.
         is_unfelt: Whether it is waiting that did not show in the victim's measured latency.
+        is_exact: Whether the minutes of most of the loss are known, and not only its hours.
     """
 
     minutes: Ints
@@ -115,6 +137,7 @@ class Delay:
     per_request_s: float
     usual: _UsualTime
     is_unfelt: bool
+    is_exact: bool
 
     def measure_impacts(self, is_counted: Mask | bool = True) -> Floats:
         """Return the impact of the hour that ends with each minute."""
@@ -128,6 +151,20 @@ class Delay:
         """The time of all requests over their usual time."""
         usual_s = self.usual.look_up(self.minutes)
         return 1 + self.lost_s / np.where(usual_s > 0, usual_s, np.inf)
+
+    def flag_worst_times(self) -> Mask:
+        """Flag the minutes that were slowed down at least half as much as the slow minutes of the worst hour."""
+        start, stop, _ = self.usual.find_hours(self.minutes)
+        worst = self.measure_impacts().argmax()
+        in_hour = (self.minutes >= start[worst]) & (self.minutes < stop[worst])
+        usual_s = self.usual.look_up(self.minutes)
+        is_slow = np.ones(len(self.minutes), bool)
+        # A fit finds a little loss in most minutes. The first pass leaves those out of the second one's mean.
+        for _ in range(2):
+            counted = in_hour & is_slow
+            is_slow = 2 * self.lost_s * usual_s[counted].sum() >= usual_s * self.lost_s[counted].sum()
+            is_slow &= usual_s > 0
+        return is_slow
 
     def flag_spells(self, factor: Floats, spells: Iterable[Spell]) -> Mask:
         """Flag the minutes in which `replica_factor` or `service_factor` had any of some spells."""
@@ -202,7 +239,9 @@ class _LossColumns:
         if is_waiting:
             return _UsualTime(first, sum_minutes(self.running_s, self.pod_s, self.affected_pod_s))
         seconds = sum_minutes(self.usual_s, self.latency_s - self.request_s, self.usual_s)
-        return _UsualTime(first, seconds, sum_minutes(self.requests, self.requests, self.affected_requests))
+        requests = sum_minutes(self.requests, self.requests, self.affected_requests)
+        actual_s = shares.sum_by_minute(self.latency_s, first, count).reshape(-1, MINUTES_PER_HOUR).sum(axis=1)
+        return _UsualTime(first, seconds, requests, actual_s)
 
     def sum_delay(self, rows: Ints, usual: _UsualTime, hours_with_latency: Ints, *, is_waiting: bool) -> Delay:
         """Return the delay in some rows of one victim, each of which has a loss."""
@@ -220,6 +259,7 @@ class _LossColumns:
             per_request_s=float(self.per_request_s[rows].max()),
             usual=usual,
             is_unfelt=is_waiting and bool(np.isin(self.index.start[rows], hours_with_latency).all()),
+            is_exact=bool(2 * lost_s[rows] @ self.index.is_exact[rows] > lost_s[rows].sum()),
         )
 
 
@@ -258,10 +298,17 @@ def measure_delays(findings: Iterable[Finding], loss: pa.Table) -> Iterator[tupl
 
 
 class Rating(NamedTuple):
-    """The `impact` of a finding's group, if it was measured, and the `level` of its harm, or None for background."""
+    """How much a finding's group has harmed its victim.
+
+    Attributes:
+        impact: The delay in the worst hour, if it was measured.
+        level: The severity of the harm, or None for background.
+        worst_times: The impact as a latency and a duration.
+    """
 
     impact: float | None = None
     level: Severity | None = None
+    worst_times: WorstTimes | None = None
 
 
 def rate_harm(findings: Sequence[Finding], loss: pa.Table) -> dict[str, Rating]:
@@ -271,18 +318,19 @@ def rate_harm(findings: Sequence[Finding], loss: pa.Table) -> dict[str, Rating]:
     for finding in findings:
         members[identify_group(finding)].append(finding)
     impacts = {}
+    worst_times = {}
     levels = {group: _rate_without_delay(own) for group, own in members.items()}
     background = defaultdict[str, dict[Group, Delay]](dict)
     for group, delay in measure_delays(findings, loss):
         impacts[group] = float(delay.measure_impacts().max())
+        worst_times[group] = measure_worst_times(members[group], delay)
         levels[group] = _pick_worst([levels[group], rate_delay(members[group], delay)])
         if levels[group] is None and not delay.is_waiting:
             background[group.victim][group] = delay
     for delays in background.values():
         levels |= dict.fromkeys(_list_parts_of_large_harm(delays), Severity.INFO)
-    return {
-        finding.id: Rating(impacts.get(group), levels[group]) for group, own in members.items() for finding in own
-    }
+    ratings = {group: Rating(impacts.get(group), levels[group], worst_times.get(group)) for group in members}
+    return {finding.id: ratings[group] for group, own in members.items() for finding in own}
 
 
 def _list_parts_of_large_harm(delays: Mapping[Group, Delay]) -> list[Group]:
@@ -312,16 +360,50 @@ def rate_delay(findings: Sequence[Finding], delay: Delay) -> Severity | None:
         Severity.INFO: impact >= IMPACT.info,
     }
     severity = next((severity for severity, applies in rules.items() if applies), None)
+    return Severity.INFO if severity and _explain_information(findings, delay, impact) else severity
 
+
+def _explain_information(findings: Sequence[Finding], delay: Delay, impact: float) -> str:
+    """Return a clause on why a delay is at most ``info`` whatever its impact, or ""."""
     per_request_s = max(delay.per_request_s, impact * delay.usual.per_request_s)
     is_even_load = all(finding.root_cause is Cause.OWN_LOAD and not finding.origin for finding in findings)
-    only_informs = (
-        not delay.is_waiting and per_request_s < IMPACT.min_delay_s,
-        delay.is_waiting and _is_expected_to_wait(findings[0].victim),
-        delay.is_unfelt,
-        is_even_load and impact < IMPACT.critical,
-    )
-    return Severity.INFO if severity and any(only_informs) else severity
+    reasons = {
+        f"a request lost less than {format_duration(IMPACT.min_delay_s)}": (
+            not delay.is_waiting and per_request_s < IMPACT.min_delay_s
+        ),
+        "such background work may wait": delay.is_waiting and _is_expected_to_wait(findings[0].victim),
+        "its latency did not rise": delay.is_unfelt,
+        "some rise with the load is normal": is_even_load and impact < IMPACT.critical,
+    }
+    return next((reason for reason, applies in reasons.items() if applies), "")
+
+
+def measure_worst_times(findings: Sequence[Finding], delay: Delay) -> WorstTimes:
+    """Describe the delay of one group of findings by a latency and a duration, and say what else rates it."""
+    impact = float(delay.measure_impacts().max())
+    reason = _explain_information(findings, delay, impact)
+    if findings[0].has_consent:
+        reason = "it has agreed to share its nodes"
+    has_slow_replica = delay.flag_spells(delay.replica_factor, IMPACT.slow_replica)
+    is_slow = delay.flag_worst_times()
+    calm_s = delay.usual.look_up(delay.minutes) * (1 - delay.usual.measure_steady_share(delay.minutes, delay.lost_s))
+    slow_s = calm_s + delay.lost_s
+    remark = ""
+    if reason and impact >= IMPACT.warning:
+        remark = f"only info, because {reason}"
+    elif impact >= IMPACT.critical and not (delay.is_waiting or delay.usual.has_enough_requests):
+        remark = "not critical, because it had few requests"
+    elif not reason and impact < IMPACT.warning and has_slow_replica.any():
+        is_slow = has_slow_replica
+        slow_s = calm_s * delay.replica_factor
+        remark = "only on some replicas, but a warning for those"
+
+    minutes = delay.minutes[is_slow]
+    latency_s = None
+    if requests := delay.usual.count_requests(minutes):
+        latency_s = (float(calm_s[is_slow].sum()) / requests, float(slow_s[is_slow].sum()) / requests)
+    seconds = 60.0 * len(minutes) if delay.is_exact and len(minutes) else None
+    return WorstTimes(seconds=seconds, latency_s=latency_s, remark=remark)
 
 
 def _rate_without_delay(findings: Sequence[Finding]) -> Severity | None:

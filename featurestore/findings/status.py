@@ -194,9 +194,12 @@ def rate_period(findings: Findings, ratings: Mapping[str, Rating]) -> Findings:
 
 
 def _rate(case: Case) -> Finding:
-    is_background = not _decide(case, "is_listed")
     return replace(
-        case.finding, impact=case.rating.impact, severity=_decide(case, "severity"), is_background=is_background
+        case.finding,
+        impact=case.rating.impact,
+        worst_times=case.rating.worst_times,
+        severity=_decide(case, "severity"),
+        is_background=not _decide(case, "is_listed"),
     )
 
 

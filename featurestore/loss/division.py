@@ -234,6 +234,10 @@ class Causes:
             ),
             rollout: size_by_addition(estimated.get(rollout, zeros)),
         }
+        if rollout in estimated:
+            # The revisions were compared only at first. The CPU time that the node leaves unexplained shows a leak.
+            work = size_by_addition(requests * self.conditions.estimate_work_delay(usual_request_s))
+            sizes[rollout] = np.maximum(sizes[rollout], (work - QUEUEING * sizes[node]) * (sizes[rollout] > 0))
         if is_whole and traffic.has_own_latency:
             left = size_by_addition(delay_s) - QUEUEING * sum(sizes.values())
             sizes[self._identify(Cause.OWN_LOAD)] = self._size_own_load(left)
@@ -253,7 +257,7 @@ class Causes:
         """
         # No queue forms in a replica that is nearly always without a request.
         is_used = self._traffic.latency_s >= IMPACT.min_running_share * self._traffic.pod_s
-        rise = self.conditions.request_rate.log_rise * is_used
+        rise = self.conditions.met_request_rate.log_rise * is_used
         similar = np.log1p(IMPACT.own_cause)
         order = np.argsort(-rise, kind="stable")[: np.count_nonzero(rise)]
         if not np.any(rise > similar):

@@ -5,6 +5,7 @@ almost idle there, and *quiet* if the other neighbours are calm too.
 """
 
 import math
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import cached_property
@@ -29,8 +30,9 @@ from featurestore.arrow_conversion import (
     to_micros,
     unique_strings,
 )
-from featurestore.loss.conditions import Conditions
+from featurestore.loss.conditions import Conditions, NodeTraits
 from featurestore.loss.traffic import Measurements
+from featurestore.numeric.coincidence import MIN_AGREEMENT, coincides, measure_agreement, to_periods
 from featurestore.numeric.latency import is_plausible_latency
 from featurestore.numeric.quantiles import sample_quantiles
 from featurestore.records.finding_parts import (
@@ -39,6 +41,7 @@ from featurestore.records.finding_parts import (
     CpuUsage,
     Fact,
     Latency,
+    Replicas,
     has_idle_cpus,
 )
 from featurestore.records.findings import (
@@ -50,6 +53,7 @@ from featurestore.records.findings import (
     OtherCause,
     OvercommittedNode,
     OwnLoad,
+    SlowReplica,
     SomeFinding,
     Unexplained,
 )
@@ -62,7 +66,7 @@ from featurestore.store.workload_peaks import measure_peaks
 from featurestore.windows.panel.signals import MIN_CPU_CORES
 from pipeline.formats import format_change, format_share
 from pipeline.objects.workloads import is_batch
-from pipeline.records import Period
+from pipeline.records import Node, Period
 from pipeline.schemas import MAX_RATIO, WINDOW_MEASUREMENTS, WINDOWS
 
 #: A culprit is at work from this share of its busy level. Its usage falls a little when the victim gets its share.
@@ -85,7 +89,7 @@ _MAX_THROTTLED: Final = 0.05
 _HARDLY_WAITS: Final = 1 / 3
 _RECENT: Final = timedelta(minutes=15)
 _MAX_UNDERREQUESTED: Final = 8
-_MAX_NODE_NAMES: Final = 5
+_MAX_NAMES: Final = 5
 #: The memory before this many of the latest kills is examined, if it has enough windows.
 _MAX_KILLS: Final = 20
 _MIN_GROWTH_WINDOWS: Final = 8
@@ -94,7 +98,7 @@ _MIN_GROWTH: Final = 0.03
 #: Traffic is uneven if one replica gets this multiple of an equal share.
 _UNEVEN: Final = 1.5
 _SETTINGS: Final = ["cpu_request_cores", "cpu_limit_cores"]
-_MEASURED_FIELDS: Final = ("contention", "slow_request_shares", "grew_steadily", "underrequested", "fact")
+_MEASURED_FIELDS: Final = ("contention", "slow_request_shares", "grew_steadily", "underrequested", "fact", "replicas")
 _NUMBERS: Final = ["seconds", *WINDOW_MEASUREMENTS, CLAIM_COLUMN]
 
 
@@ -160,12 +164,54 @@ class History:
         """The same windows by minute."""
         return Measurements(self.windows)
 
-    def find_main_fact(self, workload: str, period: Period) -> Fact | None:
+    def find_main_fact(self, workload: str, period: Period, traits: NodeTraits) -> Fact | None:
         """Return the main way in which a workload differed from its usual state in a period, if there is any."""
         if not len(self.windows):
             return None
         traffic = self.measurements.read_traffic(workload)
-        return next(iter(Conditions(traffic).list_facts(traffic.clock.select(period))), None)
+        return next(iter(Conditions(traffic).list_facts(traffic.clock.select(period), traits=traits)), None)
+
+    def count_replicas(self, workload: str, period: Period) -> Replicas | None:
+        """Apply `Conditions.count_replicas` to a period."""
+        if not len(self.windows):
+            return None
+        traffic = self.measurements.read_traffic(workload)
+        return Conditions(traffic).count_replicas(traffic.clock.select(period))
+
+    def find_coinciding_jobs(self, periods: Sequence[tuple[datetime, datetime]]) -> list[str]:
+        """Return the batch workloads that ran in each of several slow periods, which make up most of their runs."""
+        if len(periods) < 2:
+            return []
+        slow = to_periods(periods)
+        return [
+            name
+            for name, runs in self._batch_runs.items()
+            if runs.shape[1] < 2 * len(periods)
+            and measure_agreement(slow, runs) >= MIN_AGREEMENT
+            and coincides(slow, runs)
+        ]
+
+    @cached_property
+    def _batch_runs(self) -> dict[str, Floats]:
+        if not len(self.windows):
+            return {}
+        cluster = self.measurements
+        names = sorted(filter(is_batch, cluster.workloads))
+        return {name: cluster.clock.list_periods(cluster.read_traffic(name).pod_s > 0) for name in names}
+
+    def describe_slow_nodes(self, replicas: Sequence[SlowReplica], traits: NodeTraits) -> str:
+        """Return what sets the nodes of one workload's slow replicas apart, such as "the kernel is 6.13.2", or ""."""
+        workload = replicas[0].victim
+        totals = add_logarithms(self.rows(workload)).groupby("node")[["latency_sum_s", "requests"]].sum()
+        latency_s = totals["latency_sum_s"] / totals["requests"]
+        slow = set(latency_s.index).intersection(each.node for each in replicas)
+        if not slow:
+            return ""
+        # A replica that ran too briefly for a finding is not necessarily fast.
+        halfway_s = latency_s[sorted(slow)].min() / math.sqrt(1 + min(each.slowdown or 0.0 for each in replicas))
+        fast = set(latency_s.index[latency_s < halfway_s])
+        difference = Conditions(self.measurements.read_traffic(workload)).find_node_difference(slow, fast, traits)
+        return f"the {difference.trait} is {difference.value}" if difference else ""
 
     def measure_exposure(self, finding: NoisyNeighbour, busy_level: float) -> pd.DataFrame:
         """Return the victim's windows that are evidence, with their `exposure` as a multiple of the busy level."""
@@ -292,7 +338,11 @@ def _list_involved(findings: Findings) -> set[str]:
 
 
 def add_measurements(
-    findings: Findings, history: History, functions: Collection[str] = (), earlier: Findings | None = None
+    findings: Findings,
+    history: History,
+    functions: Collection[str] = (),
+    nodes: Collection[Node] = (),
+    earlier: Findings | None = None,
 ) -> Findings:
     """Add CPU usage, latencies, nodes, and the circumstances of each finding. A function has no contention.
 
@@ -307,10 +357,15 @@ def add_measurements(
         each if each.victim in functions else _copy_measured(each, measured) or _measure_neighbour(each, history)
         for each in findings.findings
     ]
+    traits = {
+        "kernel": {node.name: node.kernel for node in nodes},
+        "image": {node.name: node.os_image for node in nodes},
+    }
     others = [
-        _copy_measured(each, measured) or _measure_other_cause(each, history, findings.incidents)
+        _copy_measured(each, measured) or _measure_other_cause(each, history, findings.incidents, traits)
         for each in findings.other_causes
     ]
+    others = _join_slow_replicas(others, history, traits)
     for finding in others:
         if isinstance(finding, OvercommittedNode):
             involved.update(finding.underrequested)
@@ -346,6 +401,8 @@ def _copy_measured(finding: SomeFinding, measured: Mapping[str, Finding]) -> Som
     names: list[str] = [name for name in _MEASURED_FIELDS if name in finding.__struct_fields__]
     if isinstance(finding, OwnLoad):
         names.append("origin")
+    if isinstance(finding, Unexplained):
+        names.append("suspects")
     return replace(finding, **{name: getattr(earlier, name) for name in names})
 
 
@@ -372,9 +429,9 @@ def _list_pressure_gaps(windows: pa.Table) -> Iterator[str]:
 
 def _name_nodes(is_selected: "pd.Series[bool]") -> str:
     names = sorted(filter(None, is_selected.index[is_selected].dropna()))
-    text = ", ".join(names[:_MAX_NODE_NAMES])
-    if len(names) > _MAX_NODE_NAMES:
-        text += f" and {len(names) - _MAX_NODE_NAMES:,} more nodes"
+    text = ", ".join(names[:_MAX_NAMES])
+    if len(names) > _MAX_NAMES:
+        text += f" and {len(names) - _MAX_NAMES:,} more nodes"
     return text
 
 
@@ -538,7 +595,22 @@ def _diagnose_occurrence(finding: NoisyNeighbour) -> Contention:
     return Contention(kind=kind, wait_share=1.0, evidence=evidence, nodes=[worst.node], requests_cores=requests)
 
 
-def _measure_other_cause(finding: OtherCause, history: History, incidents: Sequence[Incident]) -> OtherCause:
+def _join_slow_replicas(findings: Sequence[OtherCause], history: History, traits: NodeTraits) -> list[OtherCause]:
+    """Make what their nodes have in common the origin of a workload's slow replicas, and so one problem of them."""
+    by_victim = defaultdict(list)
+    for finding in findings:
+        if isinstance(finding, SlowReplica) and not finding.origin:
+            by_victim[finding.victim].append(finding)
+    joined: dict[str, OtherCause] = {}
+    for replicas in by_victim.values():
+        if origin := history.describe_slow_nodes(replicas, traits):
+            joined |= {each.id: replace(each, origin=origin, detail=origin) for each in replicas}
+    return [joined.get(finding.id, finding) for finding in findings]
+
+
+def _measure_other_cause(
+    finding: OtherCause, history: History, incidents: Sequence[Incident], traits: NodeTraits
+) -> OtherCause:
     if isinstance(finding, MemoryLimit):
         own = [incident for incident in incidents if incident.id in finding.incidents]
         kills = sorted(kill for incident in own for kill in incident.victims[0].disruptions)
@@ -546,10 +618,16 @@ def _measure_other_cause(finding: OtherCause, history: History, incidents: Seque
     if isinstance(finding, OvercommittedNode) and finding.resource in ("", SharedResource.CPU):
         return replace(finding, underrequested=history.find_underrequested(finding))
     if isinstance(finding, OwnLoad):
-        return replace(finding, origin=_describe_imbalance(add_logarithms(history.rows(finding.victim))))
+        longest = max(finding.periods, key=lambda period: period[1] - period[0], default=None)
+        replicas = history.count_replicas(finding.victim, Period(*longest)) if longest else None
+        origin = _describe_imbalance(add_logarithms(history.rows(finding.victim)))
+        return replace(finding, origin=origin, replicas=replicas)
+    if isinstance(finding, Unexplained):
+        jobs = [name for name in history.find_coinciding_jobs(finding.periods) if name != finding.victim]
+        finding = replace(finding, suspects=jobs[:_MAX_NAMES])
     if isinstance(finding, Dependency | Unexplained) and finding.periods:
         place = finding.path[-1] if isinstance(finding, Dependency) else finding.victim
-        return replace(finding, fact=history.find_main_fact(place, Period(*finding.periods[-1])))
+        return replace(finding, fact=history.find_main_fact(place, Period(*finding.periods[-1]), traits))
     return finding
 
 

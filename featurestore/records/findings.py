@@ -27,9 +27,11 @@ from featurestore.records.finding_parts import (
     FindingState,
     Harm,
     Latency,
+    Replicas,
     Severity,
     SlowRevision,
     WorstOccurrence,
+    WorstTimes,
 )
 from featurestore.records.incidents import (
     LASTING,
@@ -138,6 +140,7 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
         before: In a scan, its harm as ``scan --baseline`` compares it.
         impact: What its whole problem did to this victim in the worst hour of the period, if that was measured.
             See `featurestore.records.impact`. The status begins with this field.
+        worst_times: The same as a latency and a duration.
         severity: How much that matters.
         is_background: Whether that is too little to be listed. A problem is left out if all its findings are.
         stays_listed: Whether it is listed in any period, because it was felt, shown to users or acted on.
@@ -171,6 +174,7 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
     proof: Proof | None = None
     before: Reference | None = None
     impact: float | None = None
+    worst_times: WorstTimes | None = None
     severity: Severity = Severity.INFO
     is_background: bool = False
     stays_listed: bool = False
@@ -337,7 +341,13 @@ class ServiceSlowdown(_Finding, frozen=True, kw_only=True):
 
 
 class OwnLoad(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.OWN_LOAD.value):
-    """A workload whose latency rises with its request rate. The slowdown is that of its worst periods."""
+    """A workload whose latency rises with its request rate. The slowdown is that of its worst periods.
+
+    Attributes:
+        replicas: Those of its longest period, if they were too few.
+    """
+
+    replicas: Replicas | None = None
 
 
 class OwnMemory(_Finding, frozen=True, kw_only=True, tag=Cause.OWN_MEMORY.value):
@@ -379,9 +389,11 @@ class Unexplained(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.UNEXPLAI
 
     Attributes:
         fact: The main way in which its last period differed from the usual, if there is any.
+        suspects: The batch workloads whose runs began and ended with its periods, wherever they ran.
     """
 
     fact: Fact | None = None
+    suspects: list[str] = []
 
 
 class Crowding(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.CROWDING.value):
@@ -596,7 +608,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         problems: Each cause with all its victims, in the order of the first screen.
         risks: The workloads that use far more memory than they request, the largest excess first.
         alerts: What the service has alerted on, including the alerts that have ended. A scan has none.
-        plan: What to do, the worst harm first. Advice without changes, and the action for functions, come last.
+        plan: What to do, in the order of the problems.
         team_plans: By harmed namespace, the plan that changes and names only its own workloads. A scan has none.
         chosen_fixes: The fixes of `plan` and of `team_plans`, for the service's memory. No report has any.
         changes: The changes to victims and culprits, and the added nodes. The service keeps them in its memory.

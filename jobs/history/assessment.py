@@ -30,6 +30,7 @@ from featurestore.incidents.history.claims import list_claims, mark_windows
 from featurestore.problems.alerts import AlertOptions, update_alerts
 from featurestore.problems.grouping import add_problems, join_findings, link_actions
 from featurestore.problems.published import judge_evidence
+from featurestore.problems.steps import insert_steps
 from featurestore.proofs import baseline_check, changes, obstacles
 from featurestore.proofs.measurements import History, add_measurements, read_history
 from featurestore.proofs.selection import FixTests, Prover
@@ -157,9 +158,11 @@ def complete_findings(
     # Under which circumstances.
     claims = list_claims(evidence.incidents, _ALL_TIME)
     history = read_history(findings, mark_windows(windows, claims), options.memory_peaks)
-    findings = add_measurements(findings, history, options.functions, earlier if options.keeps_measurements else None)
     excess = _find_excess(history, evidence.period, options)
     cluster, api_note = _read_cluster(findings, windows, options, has_risks=bool(excess))
+    nodes = cluster.state.nodes if cluster else ()
+    measured = earlier if options.keeps_measurements else None
+    findings = add_measurements(findings, history, options.functions, nodes, measured)
 
     # Which findings belong together.
     unfelt = {name for name, rating in rate_harm(findings.all_causes, loss).items() if rating.level is None}
@@ -380,10 +383,8 @@ def _plan_functions(findings: Findings, options: AssessmentOptions) -> Findings:
     unresolved = [each for each in findings.findings if each.needs_action and _is_for_webhook(each, options)]
     if not unresolved:
         return findings
-    plan = list(findings.plan)
-    for action in function_remedy.propose(unresolved, options.mode, options.measure_reach(unresolved)):
-        plan.append(replace(action, rank=len(plan) + 1))
-    return replace(findings, plan=plan)
+    actions = function_remedy.propose(unresolved, options.mode, options.measure_reach(unresolved))
+    return replace(findings, plan=insert_steps(findings, actions))
 
 
 def _is_for_webhook(finding: NoisyNeighbour, options: AssessmentOptions) -> bool:
