@@ -30,7 +30,9 @@ def to_micros(column: pa.ChunkedArray, missing: int = OPEN_END) -> Ints:
 
 def to_floats(column: pa.ChunkedArray) -> Floats:
     """Convert an Arrow column of numbers to a float64 NumPy array. Nulls become NaN."""
-    return _to_numpy(column.cast(pa.float64()), float("nan"), np.float64)
+    if not pa.types.is_floating(column.type):
+        column = column.cast(pa.float64())
+    return _to_numpy(column, None, np.float64)
 
 
 def to_ints(column: pa.ChunkedArray, missing: int) -> Ints:
@@ -183,15 +185,15 @@ def _decode(array: pa.Array) -> pa.Array:
     return array.dictionary_decode() if pa.types.is_dictionary(array.type) else array
 
 
-def _to_numpy(column: pa.ChunkedArray | pa.Array, missing: float, dtype: type[np.generic]) -> npt.NDArray[Any]:
-    """Copy an Arrow column into a new NumPy array, replacing nulls with `missing`.
+def _to_numpy(column: pa.ChunkedArray | pa.Array, missing: float | None, dtype: type[np.generic]) -> npt.NDArray[Any]:
+    """Copy an Arrow column into a new NumPy array, replacing nulls with `missing`, or with NaN if that is None.
 
     Copying chunk by chunk avoids a temporary copy of the whole column.
     """
     array = np.empty(len(column), dtype)
     offset = 0
     for chunk in column.chunks if isinstance(column, pa.ChunkedArray) else [column]:
-        filled = chunk.fill_null(missing) if chunk.null_count else chunk
+        filled = chunk.fill_null(missing) if chunk.null_count and missing is not None else chunk
         array[offset : offset + len(filled)] = filled.to_numpy(zero_copy_only=False)
         offset += len(filled)
     return array

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime, timedelta
 from pathlib import Path
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from benchmarks.histories.cluster import HOUR, MINUTE, Key, PlantedHarm, SketchedCluster, to_time
@@ -54,8 +55,8 @@ class Outputs(NamedTuple):
     exported_states: Counter[str]
     loss: Sequence[Document]
     untrained: Sequence[Document] = ()
-    collected: Document = {}
-    variants: Mapping[str, tuple[Document, Document]] = {}
+    collected: Document = MappingProxyType({})
+    variants: Mapping[str, tuple[Document, Document]] = MappingProxyType({})
     accepted: Key | None = None
 
 

@@ -174,8 +174,8 @@ class History:
     def repeatable(self) -> Story | None:
         """A slowdown that can be given more harm. A restrained culprit cannot fill its node.
 
-        A lost cache triples the latency, which is just the threshold of an alert. A burst shortly before it raises the
-        latency with which its incident compares, so such a node is left out.
+        A lost cache triples the latency, which is just the threshold of an alert. A burst shortly before it raises
+        the latency with which its incident compares, so such a node is left out.
         """
         nodes = {story.node for story in self.stories if story.mechanism is Mechanism.LOST_CACHE}
         slowdowns = [story for story in self.stories if story.mechanism is Mechanism.SLOWDOWN]
@@ -296,8 +296,8 @@ def play_history(history: History) -> SketchedCluster:
                 if is_due and kind == "memory":
                     _plant_decoy(cluster, rng, story.node, steps)
                 is_busy[steps] |= is_due and kind == "compute"
-    if history.has_more_harm and (story := history.repeatable):
-        cluster.take_cpu([story.aggressor], SERVICES, slice(581 * MINUTE, 586 * MINUTE), story.node)
+    if history.has_more_harm and (repeated := history.repeatable):
+        cluster.take_cpu([repeated.aggressor], SERVICES, slice(581 * MINUTE, 586 * MINUTE), repeated.node)
     if history.has_caller:
         cluster.add_caller(FRONT, WEB, "n4", cluster.added_s[WEB])
     if history.has_tenant:

@@ -52,7 +52,10 @@ class CommandResult(NamedTuple):
 
 
 class Product:
-    """An installation in a directory, which has the Kubernetes API only within `use_api`. Times are steps of a `SketchedCluster`."""
+    """An installation in a directory, which has the Kubernetes API only within `use_api`.
+
+    Times are steps of a `SketchedCluster`.
+    """
 
     def __init__(self, home: Path, url: str) -> None:
         self._home = home

@@ -25,7 +25,7 @@ from featurestore.records.incidents import Incident
 from featurestore.records.memory import Memory
 from featurestore.records.proofs import ChangeKind, FixVerdict, KnownChange, Promise, Proof
 
-#: Of the deliberate changes the newest are tested, and of the others those that are closest to the last harm.
+#: So many of the newest deliberate changes are tested. Of the others, those that follow the last harm and the newest.
 _MAX_ATTEMPTS: Final = 3
 _SEPARATIONS: Final = (ActionKind.SEPARATE, ActionKind.DEDICATE_NODES, ActionKind.BATCH_POOL, ActionKind.DRAIN_NODE)
 #: The kinds of actions of which a change may be the result. Settings may be that of any other kind.
@@ -93,7 +93,7 @@ class Prover:
         memory: The present changes and settings, with the earlier proofs and chosen fixes.
         find_remedy: Reads the remedies that are in place.
         has_api: Whether it can see the cluster's objects.
-        unfelt: The IDs of the findings whose harm is too small to notice. Only deliberate changes are tested for them.
+        unfelt: The IDs of the findings with too little harm to notice. Only deliberate changes are tested for them.
     """
 
     tests: FixTests
@@ -141,8 +141,9 @@ class Prover:
         deliberate = [each for each in known if each.is_deliberate][-_MAX_ATTEMPTS:]
         is_worth_testing = finding.id not in self.unfelt or finding.before or earlier
         others = [each for each in known if is_worth_testing and not each.is_deliberate]
-        if last_harm:
-            others = sorted(others, key=lambda each: abs(each.at - last_harm))[:_MAX_ATTEMPTS]
+        latest = [each for each in others if each.kind is not ChangeKind.REVISION][-1:]
+        since_end = [each for each in others if last_harm is None or each.at >= last_harm][:_MAX_ATTEMPTS]
+        others = since_end + [each for each in latest if each not in since_end]
         candidates = deliberate + sorted(others, key=lambda each: each.at)
         if earlier is None:
             return candidates

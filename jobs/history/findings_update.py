@@ -19,6 +19,7 @@ from duckdb import DuckDBPyConnection
 from filelock import FileLock
 from msgspec.structs import replace
 
+from featurestore.findings.loss_rows import select_loss
 from featurestore.findings.ranking import Evidence
 from featurestore.incidents.history.claims import list_claims
 from featurestore.loss import rollouts
@@ -26,6 +27,7 @@ from featurestore.loss.service_rows import measure_services
 from featurestore.loss.usual_level import REACH
 from featurestore.problems import published
 from featurestore.problems.alerts import AlertOptions
+from featurestore.problems.news import MAX_AGE, has_news
 from featurestore.records.finding_parts import SlowRevision
 from featurestore.records.findings import Findings, NoisyNeighbour, SlowRollout
 from featurestore.records.hourly_loss import DAY, HOUR, RETENTION, SERVICES, floor_hour
@@ -138,6 +140,9 @@ def update_findings(
     except Exception:
         _log.exception("failed to make the plan" if saved else "failed to update the findings", cluster=cluster)
     else:
+        if findings is None:
+            unfinished.unlink()
+            return
         save(findings)
     if not saved:  # The earlier findings remain, and the next attempt leaves the manifests out.
         return
@@ -166,15 +171,19 @@ def assess_store(
     alerting: AlertOptions | None = None,
     for_webhook: bool = False,
     save: Callable[[Findings], None] = lambda findings: None,
-) -> Findings:
+) -> Findings | None:
     """Apply `assess` to a cluster's model in the snapshot and its history in the store.
 
     The findings report the last `length` of the data. If the last attempt `was_interrupted`, the `api` is not read.
     `since` is as in `update_findings`. `alerting`, `for_webhook` and `save` become `AssessmentOptions`.
+    Return None if the data `since` that time holds no news for the last report.
     """
     evidence = published.read_evidence(snapshot, cluster, length)
     newest, notes = _choose_windows(store, cluster, snapshot.created)
     previous = published.read_plan(snapshot, cluster)
+    # Late samples, and a plan that is missing, are a reason to assess again.
+    is_newest_only = bool(since and previous and previous.until and since >= previous.until - MAX_AGE)
+    is_newest_only &= not (was_interrupted or (previous and published.NO_PLAN_NOTE in previous.notes))
     since = min(since, previous.until) if since and previous and previous.until else None
     read = newest
     if newest and since:
@@ -192,6 +201,11 @@ def assess_store(
         loss = store.read(lambda con: loss_queries.read_loss(con, cluster, period.since, period.until - _MIN_PERIOD))
         notes = [*evidence.notes, *notes]
         evidence = dataclasses.replace(evidence, period=period, incidents=incidents, loss=loss, notes=notes)
+    memory = store.read(lambda con: memory_tables.read_memory(con, cluster))
+    if since and previous and period and is_newest_only and len(windows):
+        reported = select_loss(evidence.loss, period)
+        if not has_news(previous, memory, period.until, evidence.incidents, reported, windows):
+            return None
     peaks = store.read(lambda con: read_memory_peaks(con, cluster, newest)) if newest and read != newest else None
     options = AssessmentOptions(
         read_state=partial(_read_state, api, was_interrupted),
@@ -199,7 +213,7 @@ def assess_store(
         read_held_peak=partial(_read_held_peak, prometheus),
         read_allocatable=partial(_read_allocatable, snapshot, cluster, prometheus),
         previous=previous,
-        memory=store.read(lambda con: memory_tables.read_memory(con, cluster)),
+        memory=memory,
         memory_peaks=peaks,
         own_runs=store.read(lambda con: queries.read_job_runs(con, cluster, snapshot.created - length)),
         keeps_measurements=since is not None,

@@ -100,7 +100,10 @@ def _dedicate(state: PlanState, workload: str, avoid: Sequence[str], findings: S
     examples = _list_example_nodes(state, workload, findings[0])
     if examples:
         per_node = _count_pods_per_node(state, workload, examples[0])
-        count, draft = _fit_pool(state, workload, avoid, examples, math.ceil(pods / per_node))
+        fewest = math.ceil(pods / per_node)
+        if (missing := fewest - len(_list_pool(state, workload))) > 0:  # This can save the rollouts.
+            _check_worth(state, workload, findings, missing)
+        count, draft = _fit_pool(state, workload, avoid, examples, fewest)
         most = math.ceil(count_max_replicas(state.cluster, workload) / per_node)
         cpus = examples[0].capacity["cpu"]
         unit = "CPU" if cpus == 1 else "CPUs"
