@@ -144,7 +144,6 @@ def analyze(
     batches = [Batch("windows", rows=rows), Batch("calls", rows=call_rows)]
     with train_model(batches, rows["time"]) as (store, snapshot):
         findings = assess_store(store, snapshot, CLUSTER, api, Policy(), length=RETENTION)
-        assert findings is not None
         period = Period(findings.since or seen, findings.until or seen)
         loss = store.read(lambda con: read_loss(con, CLUSTER, period.since, period.since))
         plots = build_plots(store, CLUSTER, period, findings.slowdowns[:MAX_PLOTS])

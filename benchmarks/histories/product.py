@@ -18,11 +18,12 @@ from colocation_advisor.scanner.connection import ClusterView
 from colocation_advisor.server.metrics.findings import finding_metrics
 from featurestore.problems.published import read_plan
 from featurestore.records.incidents import Incident
+from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
 from jobs.config import load_settings
 from jobs.history import collect
-from jobs.history.findings_update import assess_and_publish
+from jobs.history.findings_update import update_findings
 from jobs.history.incident_search import save_incidents
 from jobs.history.learn import run_training
 from jobs.history.window_collection import SCRAPE_DELAY
@@ -94,7 +95,8 @@ class Product:
         """Assess the stored history again, as a collection does that has no new data."""
         at = to_time(until) + SCRAPE_DELAY
         store = Store(self._settings.store.path, self._settings.store.deadline)
-        assess_and_publish(self._settings, store, _CLUSTER, lambda: at, at)
+        update_findings(self._settings, store, _CLUSTER, at, at)
+        publish_snapshot(store, self._settings.store.snapshot, at)
 
     def read_findings(self) -> Document:
         """Return what the service has published."""

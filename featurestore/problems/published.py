@@ -136,12 +136,15 @@ def encode_plan(findings: Findings) -> str:
 
 
 def read_plan(snapshot: Snapshot, cluster: str) -> Findings | None:
-    """Return the saved findings without their `neighbours`, or None if there are none that this version can read."""
+    """Apply `decode_plan` to the cluster's document, if it has one."""
     documents = _select_cluster(snapshot, "plans", cluster)["document"].to_pylist()
-    if not documents:
-        return None
+    return decode_plan(documents[0]) if documents else None
+
+
+def decode_plan(document: str | bytes) -> Findings | None:
+    """Return the saved findings without their `neighbours`, or None if this version cannot read them."""
     try:
-        return msgspec.json.decode(documents[0], type=Findings)
+        return msgspec.json.decode(document, type=Findings)
     except msgspec.ValidationError:
         return None
 

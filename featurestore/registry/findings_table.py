@@ -7,7 +7,7 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 from msgspec.structs import asdict, replace
 
-from featurestore.problems.published import encode_plan, read_findings, read_plan
+from featurestore.problems.published import decode_plan, encode_plan, read_findings, read_plan
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import EVENTS
 from featurestore.registry.snapshot_builder import build_snapshot
@@ -38,6 +38,12 @@ def replace_findings(con: DuckDBPyConnection, cluster: str, findings: Findings) 
     _replace_rows(con, "findings", cluster, rows)
     problems = [{"cluster": cluster, "rank": rank, **asdict(each)} for rank, each in enumerate(findings.problems, 1)]
     _replace_rows(con, "problems", cluster, problems)
+
+
+def read_report(con: DuckDBPyConnection, cluster: str) -> Findings | None:
+    """Apply `decode_plan` to the cluster's document, if it has one."""
+    row = con.execute("SELECT document FROM plans WHERE cluster = ?", [cluster]).fetchone()
+    return decode_plan(row[0]) if row else None
 
 
 def add_missing_problems(store: Store) -> None:

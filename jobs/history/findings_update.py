@@ -19,7 +19,6 @@ from duckdb import DuckDBPyConnection
 from filelock import FileLock
 from msgspec.structs import replace
 
-from featurestore.findings.loss_rows import select_loss
 from featurestore.findings.ranking import Evidence
 from featurestore.incidents.history.claims import list_claims
 from featurestore.loss import rollouts
@@ -27,7 +26,6 @@ from featurestore.loss.service_rows import measure_services
 from featurestore.loss.usual_level import REACH
 from featurestore.problems import published
 from featurestore.problems.alerts import AlertOptions
-from featurestore.problems.news import MAX_AGE, has_news
 from featurestore.records.finding_parts import SlowRevision
 from featurestore.records.findings import Findings, NoisyNeighbour, SlowRollout
 from featurestore.records.hourly_loss import DAY, HOUR, RETENTION, SERVICES, floor_hour
@@ -52,6 +50,7 @@ from featurestore.team_access.namespaces import map_function_teams
 from featurestore.training.model_plots import save_plots
 from jobs.config import KubernetesSettings, PrometheusSettings, Settings, client_factories
 from jobs.history.assessment import AssessmentOptions, assess, choose_windows
+from jobs.history.news import find_news
 from jobs.history.sources import select_own_series
 from pipeline.clients.kubeconfig import read_own_namespace, resolve_context
 from pipeline.collectors import memory_peaks, throttling, workloads
@@ -72,10 +71,11 @@ _log = structlog.get_logger(__name__)
 
 
 def assess_and_publish(
-    settings: Settings, store: Store, cluster: str, now: Callable[[], datetime], since: datetime | None = None
+    settings: Settings, store: Store, cluster: str, now: Callable[[], datetime], collected: Period | None = None
 ) -> Snapshot:
     """Apply `update_findings`, and publish the snapshot.
 
+    If only the data of a period was `collected`, the findings are updated only if `find_news` finds any.
     The lock, and the time that is read under it, keep a slow training from replacing the work of a newer collection.
 
     Raises:
@@ -83,7 +83,10 @@ def assess_and_publish(
     """
     with FileLock(f"{store.path}.findings.lock"):
         at = now()
-        update_findings(settings, store, cluster, at, since)
+        if collected is None:
+            update_findings(settings, store, cluster, at)
+        elif since := find_news(store, cluster, collected):
+            update_findings(settings, store, cluster, at, since)
         return publish_snapshot(store, settings.store.snapshot, at)
 
 
@@ -140,9 +143,6 @@ def update_findings(
     except Exception:
         _log.exception("failed to make the plan" if saved else "failed to update the findings", cluster=cluster)
     else:
-        if findings is None:
-            unfinished.unlink()
-            return
         save(findings)
     if not saved:  # The earlier findings remain, and the next attempt leaves the manifests out.
         return
@@ -171,19 +171,15 @@ def assess_store(
     alerting: AlertOptions | None = None,
     for_webhook: bool = False,
     save: Callable[[Findings], None] = lambda findings: None,
-) -> Findings | None:
+) -> Findings:
     """Apply `assess` to a cluster's model in the snapshot and its history in the store.
 
     The findings report the last `length` of the data. If the last attempt `was_interrupted`, the `api` is not read.
     `since` is as in `update_findings`. `alerting`, `for_webhook` and `save` become `AssessmentOptions`.
-    Return None if the data `since` that time holds no news for the last report.
     """
     evidence = published.read_evidence(snapshot, cluster, length)
     newest, notes = _choose_windows(store, cluster, snapshot.created)
     previous = published.read_plan(snapshot, cluster)
-    # Late samples, and a plan that is missing, are a reason to assess again.
-    is_newest_only = bool(since and previous and previous.until and since >= previous.until - MAX_AGE)
-    is_newest_only &= not (was_interrupted or (previous and published.NO_PLAN_NOTE in previous.notes))
     since = min(since, previous.until) if since and previous and previous.until else None
     read = newest
     if newest and since:
@@ -201,11 +197,6 @@ def assess_store(
         loss = store.read(lambda con: loss_queries.read_loss(con, cluster, period.since, period.until - _MIN_PERIOD))
         notes = [*evidence.notes, *notes]
         evidence = dataclasses.replace(evidence, period=period, incidents=incidents, loss=loss, notes=notes)
-    memory = store.read(lambda con: memory_tables.read_memory(con, cluster))
-    if since and previous and period and is_newest_only and len(windows):
-        reported = select_loss(evidence.loss, period)
-        if not has_news(previous, memory, period.until, evidence.incidents, reported, windows):
-            return None
     peaks = store.read(lambda con: read_memory_peaks(con, cluster, newest)) if newest and read != newest else None
     options = AssessmentOptions(
         read_state=partial(_read_state, api, was_interrupted),
@@ -213,7 +204,7 @@ def assess_store(
         read_held_peak=partial(_read_held_peak, prometheus),
         read_allocatable=partial(_read_allocatable, snapshot, cluster, prometheus),
         previous=previous,
-        memory=memory,
+        memory=store.read(lambda con: memory_tables.read_memory(con, cluster)),
         memory_peaks=peaks,
         own_runs=store.read(lambda con: queries.read_job_runs(con, cluster, snapshot.created - length)),
         keeps_measurements=since is not None,

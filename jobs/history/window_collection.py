@@ -307,9 +307,7 @@ class _ScheduledCollector:
         for note in sorted(search.run(since.timestamp(), until.timestamp())):
             _log.info("limitation of the incidents", cluster=cluster, note=note)
         store.write(lambda con: incident_queries.write_searched_until(con, cluster, until))
-        recent = store.read(lambda con: incident_queries.read_incidents(con, cluster, since))
-        changed = min([since, *(incident.start for incident in recent)])
-        assess_and_publish(self._settings, store, cluster, clock, changed)
+        assess_and_publish(self._settings, store, cluster, clock, Period(since, until))
         if store.read(lambda con: needs_early_fit(con, cluster)):
             self._settings.store.fit_request.touch()
 
