@@ -240,6 +240,8 @@ def describe_scope(findings: Findings) -> str:
     coverage = findings.coverage
     if coverage and coverage.services and findings.assessed == coverage.assessed_services:  # The next line has it.
         text = f"Read {workloads}"
+    elif coverage and findings.assessed > coverage.assessed_services:
+        text = f"Checked {findings.assessed:,} of {workloads} for latency or waiting"
     if findings.since and findings.until:
         text += f", {format_period(findings.since, findings.until)}"
     if findings.gaps:

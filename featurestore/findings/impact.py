@@ -367,7 +367,7 @@ def _explain_information(findings: Sequence[Finding], delay: Delay, impact: floa
     per_request_s = max(delay.per_request_s, impact * delay.usual.per_request_s)
     is_even_load = all(finding.root_cause is Cause.OWN_LOAD and not finding.origin for finding in findings)
     reasons = {
-        f"a request lost less than {format_duration(IMPACT.min_delay_s)}": (
+        f"the average request lost less than {format_duration(IMPACT.min_delay_s)}": (
             not delay.is_waiting and per_request_s < IMPACT.min_delay_s
         ),
         "such background work may wait": delay.is_waiting and _is_expected_to_wait(findings[0].victim),

@@ -237,6 +237,8 @@ def _has_same_origin(listed: Dependency, new: Dependency) -> bool:
 
 def _limit_rating(finding: Finding, in_list: Finding) -> Finding:
     """Rate a finding no worse than the list does. A range of a few minutes would otherwise count as a whole hour."""
+    if finding.worst_times and finding.severity.level > in_list.severity.level:
+        finding = replace(finding, worst_times=replace(finding.worst_times, remark=""))
     return replace(
         finding,
         severity=min(finding.severity, in_list.severity, key=lambda severity: severity.level),

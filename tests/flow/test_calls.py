@@ -139,7 +139,7 @@ def test_a_call_between_namespaces_shows_neither_team_the_other(tmp_path: Path) 
         product.learn(END)
         summary = ask(product, FRONT)["breakdown"]["summary"]
     assert "unknown reason" in summary
-    assert "Possibly related" in summary and "lab/solver" in summary
+    assert "possibly related" in summary and "lab/solver" in summary
 
     snapshot = read_snapshot(tmp_path)
     of_callee, without_callers = (

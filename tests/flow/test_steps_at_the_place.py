@@ -45,10 +45,10 @@ def diagnose(
     **evidence: object,
 ) -> Findings:
     windows = from_frame(pd.concat(pods, ignore_index=True).reindex(columns=WINDOWS.names), WINDOWS)
-    known = to_loss_table(pd.DataFrame(list(rows)))
+    estimates = to_loss_table(pd.DataFrame(list(rows)))
     timed = None if calls is None else from_frame(calls, CALLS)
-    measured = measure_services(windows, known, START, evidence.get("revisions", ()), timed)
-    loss = to_loss_table(pd.concat([known.to_pandas(), measured.to_pandas()]))
+    measured = measure_services(windows, estimates, START, evidence.get("revisions", ()), timed)
+    loss = to_loss_table(pd.concat([estimates.to_pandas(), measured.to_pandas()]))
     cluster = build_cluster(dict.fromkeys("abcd", "4"), workload(WEB, ["a", "b"]), *objects)
     cluster = cluster.with_nodes([replace(node, **(nodes or {}).get(node.name, {})) for node in cluster.state.nodes])
     options = AssessmentOptions(read_state=lambda: cluster.state)

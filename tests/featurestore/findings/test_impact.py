@@ -161,7 +161,7 @@ def test_a_finding_that_users_know_stays_listed_below_the_thresholds() -> None:
         ),
         (
             MinuteLoss(usual_s=0.001).slow_down(PAIR, range(-120, -60), 1.5),
-            "1 → 1.5 ms for 60 min (only info, because a request lost less than 1 ms).",
+            "1 → 1.5 ms for 60 min (only info, because the average request lost less than 1 ms).",
         ),
     ],
 )
