@@ -6,9 +6,11 @@ from datetime import timedelta
 from pathlib import Path
 
 import msgspec
+import pyarrow as pa
 
 from featurestore.findings.acceptance import ANNOTATION
 from featurestore.findings.ranking import build_findings
+from featurestore.incidents.history.loss import tabulate_loss
 from featurestore.problems.alerts import AlertOptions
 from featurestore.problems.published import encode_plan, read_evidence
 from featurestore.records.findings import OvercommittedNode, SlowReplica, Unexplained
@@ -79,7 +81,10 @@ def build_snapshot(accepted: str = "", uid: str = "secret-uid", release: str = "
         "incidents": [_build_incident(HOG, 120), _build_incident(CULPRIT, 20)],
     }
     model = snapshot(UNTIL, rows)
-    findings = build_findings(read_evidence(model, "c1"))
+    evidence = read_evidence(model, "c1")
+    kills = tabulate_loss(evidence.incidents, UNTIL - timedelta(days=1))
+    evidence = replace(evidence, loss=pa.concat_tables([evidence.loss, kills], promote_options="permissive"))
+    findings = build_findings(evidence)
     helm = {
         "labels": {"app.kubernetes.io/managed-by": "Helm"},
         "annotations": {
@@ -124,7 +129,7 @@ def build_snapshot(accepted: str = "", uid: str = "secret-uid", release: str = "
         for_teams=True,
         alerting=AlertOptions(KILLED_AT),
         function_teams=map_function_teams(model, "c1"),
-        evidence=read_evidence(model, "c1"),
+        evidence=evidence,
     )
     plans = table("plans", [{"cluster": "c1", "document": encode_plan(findings)}])
     return replace(model, tables={**model.tables, "plans": plans})
