@@ -174,8 +174,11 @@ class Prover:
         promise = (awaited.promise if awaited else None) or self._find_promise(finding, change, is_new=not same)
         is_attempt = change.is_deliberate or promise is not None
         has_ended_harm = course.last_seen is None or course.last_seen <= change.at + ROLLOUT
-        if change.kind is ChangeKind.REVISION and not (is_attempt or has_ended_harm or same):
-            return None
+        if not (is_attempt or has_ended_harm):
+            if same and same.verdict is FixVerdict.NOT_FIXED:
+                return same
+            if change.kind is ChangeKind.REVISION and not same:
+                return None
         before = same.before if same else None
         if before is None:
             # The harm is that under the last settings that had any.

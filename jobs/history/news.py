@@ -18,8 +18,6 @@ from pipeline.records import Period
 
 #: A report is made again after this time in any case.
 MAX_AGE: Final = timedelta(minutes=15)
-#: Schedulers and autoscalers make these changes all the time.
-_ROUTINE: Final = (ChangeKind.MOVE, ChangeKind.SCALING, ChangeKind.NEW_NODE)
 
 
 def find_news(store: Store, cluster: str, collected: Period) -> datetime | None:
@@ -53,23 +51,26 @@ def find_news(store: Store, cluster: str, collected: Period) -> datetime | None:
 
 
 def _has_new_incident(report: Findings, memory: Memory, incidents: Sequence[Incident], period: Period) -> bool:
-    """Return whether an incident went on in a period, unless it has an alert and has only delayed known victims."""
+    """Return whether an incident has a new victim or, in a period, has killed or has gone on without an alert."""
     linked = {name for alert in memory.alerts if not alert.has_ended(period.until) for name in alert.linked}
     for incident in incidents:
         findings = [finding for finding in report.all_causes if incident.id in finding.incidents]
         is_known = {each.workload for each in incident.victims} <= {finding.victim for finding in findings}
         has_alert = any(finding.id in linked for finding in findings)
         has_killed = any(each.at > period.since for victim in incident.victims for each in victim.disruptions)
-        if incident.last_seen > period.since and (has_killed or not (is_known and has_alert)):
+        if has_killed or not is_known or (incident.last_seen > period.since and not has_alert):
             return True
     return False
 
 
 def _has_new_change(store: Store, cluster: str, report: Findings, period: Period) -> bool:
-    """Return whether somebody has changed a victim or a culprit of a listed finding in a period."""
+    """Return whether somebody has tried to fix a listed finding in a period. Advice may show only as a revision."""
     listed = {name for finding in report.all_causes if not finding.is_background for name in list_roles(finding)}
+    plans = (report.plan, *report.team_plans.values())
+    advised = {change.target for plan in plans for step in plan for change in (*step.changes, *step.proposals)}
     windows = window_queries.read_windows(store, cluster, Period(period.since - MAX_AGE, period.until))
     if not len(windows):
         return False
     changes, _ = find_changes(Measurements(windows), listed, {})
-    return any(change.at > period.since and change.kind not in _ROUTINE for change in changes)
+    recent = [change for change in changes if change.at > period.since]
+    return any(each.is_deliberate or (each.kind is ChangeKind.REVISION and each.target in advised) for each in recent)

@@ -148,8 +148,8 @@ def _open_collector(
 ) -> Iterator[Collector]:
     functions = read_functions(store, cluster)
     objects = read_current_objects(cluster, functions)
-    with closing(connect_prometheus(prometheus)) as source:
-        collector = _ScheduledCollector(settings, cluster.name, prometheus, store, source, objects, functions)
+    with closing(connect_prometheus(prometheus)) as source, store.session() as session:
+        collector = _ScheduledCollector(settings, cluster.name, prometheus, session, source, objects, functions)
         yield collector
         collector.update_incidents(clock)  # The windows are stored by now.
 
