@@ -5,11 +5,10 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from featurestore.findings.service_explanation import explain_code
 from featurestore.records.interference_classes import describe_classifier
 from featurestore.records.verdicts import PairStatus
 from featurestore.registry.models import Model
-from featurestore.schemas import describe_usable_share
+from featurestore.schemas import WINDOW_EXPLANATIONS, describe_usable_share
 from featurestore.training.acceptance import HeldBack
 from featurestore.training.engines.base import TrainingResult
 from featurestore.training.window_training import WINDOWS_METRIC
@@ -149,7 +148,8 @@ def _describe_window_problems(windows: Mapping[str, Any], pairs: Mapping[str, in
         yield "no workload could be checked yet, because the history is too short"
     else:
         code = max(windows["unassessed"], key=windows["unassessed"].get, default="too_little_history")
-        yield f"no workload could be checked, usually because {explain_code(code)}; colocate workloads has details"
+        reason = WINDOW_EXPLANATIONS.get(code, code)
+        yield f"no workload could be checked, usually because {reason}; colocate workloads has details"
 
 
 def _describe_data_problem(result: TrainingResult) -> str:

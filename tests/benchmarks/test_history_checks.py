@@ -36,7 +36,8 @@ def test_harm_occurs_on_full_nodes_and_nothing_exceeds_its_limit(seed: int) -> N
             assert not pod.has_cpu_limit or np.nanmax(cores) < 2.05
     assert np.max(list(fullness.values())).round(6) <= 1
     assert all(fullness[harm.node, harm.key.kind][harm.step] > 0.95 for harm in cluster.harms)
-    assert extra_s == pytest.approx(sum(cluster.lost_s.values()), abs=500)  # The noise adds 144 ± 85 s.
+    inherited_s = history.has_caller * 20 * STEP_S * cluster.added_s[WEB].sum()  # It has 20 requests a second.
+    assert extra_s - inherited_s == pytest.approx(sum(cluster.lost_s.values()), abs=500)  # The noise adds 144 ± 85 s.
     last_turn = max(story.turn for story in history.stories)
     for key in history.fixed:
         is_partial = key.kind == "compute" and any(story.residual for story in history.stories)

@@ -20,6 +20,7 @@ from colocation_advisor.report.terminal import render_summary
 from featurestore.findings.ranking import Evidence, build_findings
 from featurestore.incidents.history.loss import tabulate_loss
 from featurestore.problems.grouping import add_problems, list_problems
+from featurestore.problems.published import judge_evidence
 from featurestore.records.causes import IncidentCause
 from featurestore.records.finding_parts import (
     Action,
@@ -211,7 +212,7 @@ def test_unknown_harm_is_a_problem_with_its_facts_and_without_a_command() -> Non
     )
     period = Period(UNTIL - timedelta(hours=2), UNTIL)
     evidence = Evidence(incidents=[incident], loss=tabulate_loss([incident], period.since), period=period)
-    findings = add_plan(build_findings(evidence))
+    findings = add_plan(judge_evidence(evidence))
     [problem] = add_problems(findings).problems
     assert (problem.severity, findings.plan[problem.action].changes) == ("critical", [])
     assert all(part in problem.title for part in ("web", "conntrack", "unknown", "prober", "500 errors"))

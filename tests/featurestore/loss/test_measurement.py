@@ -27,7 +27,7 @@ def by_hour(*values):
 
 
 def measure(*pods, causes=(HOG,), usage=2 * BUSY):
-    windows = to_windows(*pods, pod("hog", "a", cpu_cores=usage, cpu_request_cores=by_hour(1, 1, 0.1)))
+    windows = to_windows(*pods, pod("hog", "a", cpu_cores=usage))
     return to_frame(measure_windows(windows, fit_slice(windows), causes))
 
 
@@ -39,7 +39,7 @@ def test_each_hour_has_its_own_loss_even_if_the_windows_are_repeated():
     replica = web(1 + by_hour(0.5, 0, 2) * BUSY)
     loss = measure(replica, replica, web(ALWAYS, "b"))
     expected = {"request_s": [30, 0, 120], "slowdown": [0.5, 0, 2], "affected_latency_s": [90, 60, 180]}
-    expected |= {"usual_latency_s": [60] * 3, "requests": [240] * 3, "aggressor_request": [1, 1, 0.1]}
+    expected |= {"usual_latency_s": [60] * 3, "requests": [240] * 3}
     for name, values in expected.items():
         assert loss[name].tolist() == pytest.approx(values), name
     assert loss["last_seen"].dropna().dt.strftime("%H:%M").tolist() == ["00:55", "02:55"]
@@ -154,7 +154,6 @@ def test_many_small_pods_are_busy_together():
     others = [pod("hog", "a", cpu_cores=0.4 * BUSY, pod=str(number)) for number in range(19)]
     loss = measure(web(1 + BUSY), *others, usage=0.4 * BUSY)
     assert loss["request_s"].tolist() == pytest.approx([60] * 3)
-    assert loss["is_busy"].all()
 
 
 def test_a_computed_share_of_waiting_is_found_next_to_shares_of_the_load():

@@ -22,7 +22,6 @@ from featurestore.records.findings import Crowding, Findings, SlowNode
 from featurestore.records.load_curves import LoadCurve
 from featurestore.records.verdicts import Reason
 from pipeline.records import Node, Period
-from rules.remedies.known_changes import is_kept_apart
 from rules.remedies.model.cluster import Cluster
 from rules.remedies.model.forecast import Forecast, Layout
 from rules.remedies.options import batch_pool, node_groups
@@ -345,7 +344,7 @@ def test_once_the_group_exists_the_members_get_commands_and_the_old_group_still_
 def test_a_pool_that_was_formed_is_recognised_and_not_proposed_again():
     state = form_pool()
     assert set(state.cluster.nodes_of(HOG)) == {"p0", "p1"}
-    assert is_kept_apart(state, WEB, HOG)
+    assert state.cluster.is_kept_apart(WEB, HOG)
     assert not plan(state.cluster).changes
 
 

@@ -54,7 +54,9 @@ def test_the_service_repeats_a_request_while_it_covers_the_peak(peak_gib: float,
     findings = Findings(findings=list(list_incident_findings([kill])))
     cluster = build_cluster({"n1": "4", "n2": "4"}, sized(WEB, "n1"), sized(HOG, "n1", requests="1Gi"))
     first = add_plan(findings, cluster, memory_peaks=PEAKS, for_teams=True)
-    second = add_plan(findings, cluster, memory_peaks=PEAKS | {WEB: peak_gib * GIB}, for_teams=True, previous=first)
+    second = add_plan(
+        findings, cluster, memory_peaks=PEAKS | {WEB: peak_gib * GIB}, for_teams=True, chosen_fixes=first.chosen_fixes
+    )
     assert list_settings(second.plan[0])[0].endswith(f"memory={expected}")
 
 
