@@ -17,10 +17,10 @@ from msgspec.structs import replace
 from benchmarks.reporting import Figure
 from benchmarks.simulation.independent import clustersim
 from colocation_advisor import analyze
-from featurestore.findings.harm import add_harm
-from featurestore.findings.loss_rows import cut_loss
-from featurestore.problems.alerts import AlertOptions, update_alerts
-from featurestore.problems.grouping import add_problems
+from diagnosis.findings.harm import add_harm
+from diagnosis.harm.loss_rows import cut_loss
+from diagnosis.problems.alerts import AlertOptions, update_alerts
+from diagnosis.problems.grouping import add_problems
 from featurestore.records.finding_parts import FindingState
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import to_loss_table

@@ -14,9 +14,9 @@ from colocation_advisor.scanner import options as scan_options
 from colocation_advisor.scanner.analysis import run_scan
 from colocation_advisor.scanner.question import answer_from_kept_scan
 from colocation_advisor.scanner.result import ScanResult
+from diagnosis.findings.node_map import read_node_map
+from diagnosis.findings.plot_queries import MAX_PLOTS, build_plots
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.node_map import read_node_map
-from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
 from featurestore.records.hourly_loss import RETENTION
 from featurestore.store.loss_queries import read_loss
 from jobs.config import KubernetesSettings

@@ -30,6 +30,7 @@ COPY pyproject.toml README.md ./
 COPY pipeline pipeline
 COPY colocation_advisor colocation_advisor
 COPY featurestore featurestore
+COPY diagnosis diagnosis
 COPY rules rules
 COPY jobs jobs
 RUN /opt/installer/bin/pip --python /opt/colocate/bin/python install --no-cache-dir --no-compile --no-deps --root /application .

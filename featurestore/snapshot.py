@@ -161,10 +161,10 @@ TABLES: Mapping[str, pa.Schema] = {
         cpu_inflation=pa.float64(),
     ),
     "node_causes": NODE_CAUSES.insert(0, pa.field("cluster", _TEXT)),
-    "pair_plots": make_schema(  # A `featurestore.findings.pair_plots.PairPlot` as JSON for each top finding.
+    "pair_plots": make_schema(  # A `diagnosis.findings.pair_plots.PairPlot` as JSON for each top finding.
         cluster=_TEXT, victim=_TEXT, aggressor=_TEXT, document=pa.string()
     ),
-    "plans": make_schema(cluster=_TEXT, document=pa.string()),  # See `featurestore.problems.published`.
+    "plans": make_schema(cluster=_TEXT, document=pa.string()),  # See `diagnosis.problems.published`.
     "hourly_loss": HOURLY_LOSS.insert(0, pa.field("cluster", _TEXT)),
     "incidents": make_schema(  # A `featurestore.records.incidents.Incident` as JSON.
         cluster=_TEXT, id=pa.string(), last_seen=TIME, document=pa.string()
@@ -281,7 +281,7 @@ class Snapshot:
         learning: Model metrics by cluster: ``drift`` by function,
             ``calibration_error`` by status, and the ``stated`` and ``found`` probabilities by ``status/bin``.
             ``full_nodes`` holds the expected slowdown on each node that is often full.
-        alias_key: The secret behind the aliases of `featurestore.team_access.namespaces`.
+        alias_key: The secret behind the aliases of `diagnosis.team_access.namespaces`.
     """
 
     version: str

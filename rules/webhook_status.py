@@ -12,7 +12,7 @@ from datetime import datetime
 import msgspec
 import pyarrow as pa
 
-from featurestore.findings.ranking import omit_kind
+from diagnosis.findings.ranking import omit_kind
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.verdicts import Reason

@@ -13,8 +13,8 @@ from scipy.signal import lfilter
 
 from benchmarks.accuracy.scoring import SEEDS, ScorecardRow, Scores, score_count, score_share
 from colocation_advisor import analyze
+from diagnosis.causes.rollouts import find_slow_revisions
 from featurestore.array_types import Floats
-from featurestore.loss.rollouts import find_slow_revisions
 from pipeline.importers.frames import convert_windows
 
 SERVICE: Final = "shop/deployment/cart"

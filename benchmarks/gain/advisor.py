@@ -13,8 +13,8 @@ import pyarrow as pa
 
 from benchmarks.gain.world import DAY, NODES, ZONES, Change, Run, World
 from colocation_advisor._training import CLUSTER, train_model
+from diagnosis.problems.published import encode_plan, read_evidence
 from featurestore.array_types import Floats, Ints
-from featurestore.problems.published import encode_plan, read_evidence
 from featurestore.records import finding_parts
 from featurestore.records.finding_parts import Action, ActionKind
 from featurestore.records.findings import Findings

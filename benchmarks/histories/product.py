@@ -16,7 +16,7 @@ from benchmarks.histories.cluster import to_time
 from colocation_advisor.cli import main
 from colocation_advisor.scanner.connection import ClusterView
 from colocation_advisor.server.metrics.findings import finding_metrics
-from featurestore.problems.published import read_plan
+from diagnosis.problems.published import read_plan
 from featurestore.records.incidents import Incident
 from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.registry.snapshot_file import load_snapshot

@@ -14,8 +14,8 @@ import pyarrow.compute as pc
 from benchmarks.reporting import Figure
 from benchmarks.simulation.services import Scenario, simulate_services
 from colocation_advisor.scanner.connection import ClusterView
+from diagnosis.findings.ranking import Evidence, build_findings
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.ranking import Evidence, build_findings
 from featurestore.loss.attribution import list_causes
 from featurestore.loss.windows import measure_windows
 from featurestore.records.finding_parts import FindingState

@@ -20,7 +20,7 @@ from benchmarks.serving import cpu_affinity, scenario
 from benchmarks.serving.client import Client, Workload, unpatched_figure
 from benchmarks.serving.webhook import start_server
 from colocation_advisor.server.auth import NAMESPACE_PAGES
-from featurestore.problems.published import encode_plan, rank_model
+from diagnosis.problems.published import encode_plan, rank_model
 from featurestore.registry.snapshot_file import write_snapshot
 from featurestore.snapshot import Snapshot
 from featurestore.store.database import Store

@@ -84,7 +84,7 @@ def write_result(
 ) -> int:
     """Write the requested files, print the findings, and return the exit code."""
     from colocation_advisor.scanner import output_files
-    from featurestore.findings.acceptance import list_annotation_errors
+    from diagnosis.findings.acceptance import list_annotation_errors
 
     # The files come first, because a reader such as `head` may close standard output.
     if html is not None:

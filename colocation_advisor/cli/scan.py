@@ -130,7 +130,7 @@ def scan(
     from colocation_advisor.report.acceptance import describe_subject
     from colocation_advisor.scanner import output_files
     from colocation_advisor.scanner.question import answer_from_kept_scan
-    from featurestore.findings import acceptance
+    from diagnosis.findings import acceptance
     from jobs.runtime import logs
 
     if not command.find_root().params.get("verbose"):

@@ -121,8 +121,8 @@ def findings(
     from colocation_advisor.report.selection import build_selection, complete_range
     from colocation_advisor.scanner.output_files import check_destinations
     from colocation_advisor.scanner.result import ScanResult
-    from featurestore.findings.node_map import read_node_map, read_node_memory
-    from featurestore.problems.published import read_findings, read_loss, read_plots
+    from diagnosis.findings.node_map import read_node_map, read_node_memory
+    from diagnosis.problems.published import read_findings, read_loss, read_plots
     from featurestore.store.database import Store
 
     check_destinations(html, patches)
@@ -231,8 +231,8 @@ def _print_pairs(pairs: "pa.Table", snapshot: "Snapshot", wide: bool) -> None:
 
 def _describe_measured_latency(rows: Sequence[Mapping[str, Any]], snapshot: "Snapshot") -> Iterator[str]:
     """Quote the latency that ``colocate findings`` shows for the pairs whose estimate is not about latency."""
-    from featurestore.problems.published import read_findings
-    from featurestore.problems.titles import describe_effect
+    from diagnosis.problems.published import read_findings
+    from diagnosis.problems.titles import describe_effect
 
     pairs = {(row["cluster"], row["victim"], row["aggressor"]) for row in rows if row["signal"] in PRESSURES}
     for cluster in sorted({cluster for cluster, _, _ in pairs}):
@@ -336,7 +336,7 @@ def _mark_predictions(rows: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]
 
 def _list_workload_notes(rows: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     """Yield each remark once, with the workloads to which it applies. A single workload also gets its profile."""
-    from featurestore.findings.service_explanation import describe_workload
+    from diagnosis.findings.service_explanation import describe_workload
 
     names_by_remark = defaultdict(list)
     for row in rows:
@@ -347,7 +347,7 @@ def _list_workload_notes(rows: Sequence[Mapping[str, Any]]) -> Iterator[str]:
 
 
 def _describe_workload(row: Mapping[str, Any]) -> str:
-    from featurestore.findings.service_explanation import describe_workload
+    from diagnosis.findings.service_explanation import describe_workload
 
     parts = (describe_workload(row), describe_profile(row))
     return "; ".join(filter(None, parts))
@@ -537,7 +537,7 @@ def _query(
     selected = snapshot
     if namespace is not None:
         from colocation_advisor.report.pair_evidence import require_namespace
-        from featurestore.team_access.namespaces import select_namespace
+        from diagnosis.team_access.namespaces import select_namespace
 
         scope = require_namespace(snapshot, select_cluster(cluster, settings, snapshot), namespace)
         selected = select_namespace(snapshot, scope)

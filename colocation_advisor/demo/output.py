@@ -31,7 +31,7 @@ from colocation_advisor.report.release import outline_release
 from colocation_advisor.report.tables import read_function_profiles
 from colocation_advisor.report.terminal import render_outline, render_summary
 from colocation_advisor.report.wording import build_shortener
-from featurestore.findings.ranking import shorten_names
+from diagnosis.findings.ranking import shorten_names
 from featurestore.profiles.function_profiles import RESOURCES
 from featurestore.records.findings import Findings
 from featurestore.records.risks import Outlook

@@ -30,10 +30,11 @@ from colocation_advisor.demo.service_scan import ServiceRecording
 from colocation_advisor.report.recommendation import evaluate_manifest
 from colocation_advisor.scanner import output_files
 from colocation_advisor.scanner.result import ScanResult
+from diagnosis.problems import findings_table
+from diagnosis.problems.published import read_plan
 from featurestore.numeric.parallel_map import create_pool
-from featurestore.problems.published import read_plan
 from featurestore.records.findings import Findings
-from featurestore.registry import findings_table, snapshot_file
+from featurestore.registry import snapshot_file
 from featurestore.snapshot import Snapshot
 from featurestore.store import queries
 from featurestore.store.database import Store

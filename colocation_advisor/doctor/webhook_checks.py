@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from datetime import datetime
 
 from colocation_advisor.doctor.check_result import CheckResult
-from featurestore.problems.published import read_findings
+from diagnosis.problems.published import read_findings
 from featurestore.snapshot import Snapshot
 from jobs.config import Settings
 from jobs.config.client_factories import build_policy

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from colocation_advisor.report.blocks import Block, Item, Paragraph, Patch
-from featurestore.findings.acceptance import format_annotation, index_acceptances, list_accepted
+from diagnosis.findings.acceptance import format_annotation, index_acceptances, list_accepted
 from featurestore.records.findings import Findings, Subject
 from featurestore.records.incidents import ResourceKind, SharedResource
 from pipeline.formats import Names

@@ -42,11 +42,11 @@ from colocation_advisor.report.plots import (
 )
 from colocation_advisor.report.problems import count_leading
 from colocation_advisor.report.timeline import render_problem_timeline
-from featurestore.findings.node_map import NodeMap
-from featurestore.findings.pair_plots import PairPlot
-from featurestore.findings.ranking import shorten_names
-from featurestore.problems.periods import Span
-from featurestore.problems.titles import describe_effect, describe_size
+from diagnosis.findings.node_map import NodeMap
+from diagnosis.findings.pair_plots import PairPlot
+from diagnosis.findings.ranking import shorten_names
+from diagnosis.problems.periods import Span
+from diagnosis.problems.titles import describe_effect, describe_size
 from featurestore.records.finding_parts import Action, LostTime
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import HOURLY_LOSS

@@ -13,10 +13,10 @@ from colocation_advisor.report.blocks import Block, Item, Outline, Paragraph, Pr
 from colocation_advisor.report.incidents import outline_incidents
 from colocation_advisor.report.plan_outline import EDITS_TITLE, Detail, outline_action, tabulate_edits
 from colocation_advisor.report.problems import describe_result, describe_state, outline_problems
-from featurestore.findings.acceptance import list_acceptable, list_annotation_errors
-from featurestore.findings.harm import rank_urgency
-from featurestore.findings.ranking import shorten_names
-from featurestore.problems.titles import describe_effect, describe_size, name_cause
+from diagnosis.findings.acceptance import list_acceptable, list_annotation_errors
+from diagnosis.findings.harm import rank_urgency
+from diagnosis.findings.ranking import shorten_names
+from diagnosis.problems.titles import describe_effect, describe_size, name_cause
 from featurestore.records.causes import CAUSES
 from featurestore.records.finding_parts import (
     Account,

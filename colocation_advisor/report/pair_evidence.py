@@ -12,11 +12,12 @@ import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from colocation_advisor.report.tables import TABLE_SPECS, select_rows
-from featurestore.findings.function_explanation import PairFacts, count_overlaps_by_node, explain_pair
-from featurestore.findings.ranking import omit_kinds, suggest_workloads
-from featurestore.findings.service_explanation import WindowPairFacts, explain_window_pair
+from diagnosis.findings.function_explanation import PairFacts, count_overlaps_by_node, explain_pair
+from diagnosis.findings.ranking import omit_kinds, suggest_workloads
+from diagnosis.findings.service_explanation import WindowPairFacts, explain_window_pair
+from diagnosis.problems.published import read_plan
+from diagnosis.team_access.namespaces import Namespace
 from featurestore.functions.types import EstimatorOptions
-from featurestore.problems.published import read_plan
 from featurestore.records.findings import Findings
 from featurestore.records.verdicts import PairStatus, Reason, Verdict
 from featurestore.registry import models
@@ -25,7 +26,6 @@ from featurestore.schemas import describe_usable_share
 from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
 from featurestore.store import activation_staging, queries, regions
 from featurestore.store.database import Store
-from featurestore.team_access.namespaces import Namespace
 from jobs.config import Settings
 from jobs.runtime.json_conversion import to_jsonable
 from pipeline.errors import BadInput

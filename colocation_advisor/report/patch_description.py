@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 
-from featurestore.findings.ranking import shorten_names
+from diagnosis.findings.ranking import shorten_names
 from featurestore.records.finding_parts import Action, ActionKind, Change
 from featurestore.records.findings import Findings
 from featurestore.records.problems import Problem

@@ -12,7 +12,7 @@ from xml.etree.ElementTree import Element
 
 from colocation_advisor.report.incidents import DISRUPTION_VERBS, describe_peak, format_usage, scale_plot
 from colocation_advisor.report.markup import element
-from featurestore.findings.pair_plots import PairPlot, Series
+from diagnosis.findings.pair_plots import PairPlot, Series
 from featurestore.records.finding_parts import Breakdown, Harm
 from featurestore.records.incidents import NO_POD, OTHER_PODS, HarmLine, Incident, IncidentVictim, SharedResource
 from featurestore.records.trials import GainPoint

@@ -7,8 +7,8 @@ from typing import Final
 
 from colocation_advisor.report import wording
 from colocation_advisor.report.blocks import Item, ProblemCard
-from featurestore.findings.acceptance import list_accepted
-from featurestore.problems.titles import (
+from diagnosis.findings.acceptance import list_accepted
+from diagnosis.problems.titles import (
     advise_on_place,
     advise_on_service,
     describe_callers,

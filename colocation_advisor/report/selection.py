@@ -6,17 +6,17 @@ from datetime import UTC, datetime, timedelta
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from featurestore.findings.harm import add_harm
-from featurestore.findings.ranking import omit_kinds, suggest_workloads
-from featurestore.problems import published
-from featurestore.problems.breakdown import explain_range
-from featurestore.problems.grouping import add_problems
-from featurestore.problems.measured_range import add_reference, read_range_history
+from diagnosis.findings.harm import add_harm
+from diagnosis.findings.ranking import omit_kinds, suggest_workloads
+from diagnosis.problems import published
+from diagnosis.problems.breakdown import explain_range
+from diagnosis.problems.grouping import add_problems
+from diagnosis.problems.measured_range import add_reference, read_range_history
+from diagnosis.team_access.namespaces import Namespace, restrict_snapshot, select_harm, select_namespace
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import DAY, HOUR, RETENTION, floor_hour
 from featurestore.snapshot import Snapshot
 from featurestore.store.database import Store
-from featurestore.team_access.namespaces import Namespace, restrict_snapshot, select_harm, select_namespace
 from pipeline.errors import BadInput
 from pipeline.records import Period
 from pipeline.times import format_time

@@ -32,7 +32,7 @@ from colocation_advisor.report.blocks import (
 from colocation_advisor.report.outline import MAX_RISKS, Extent, outline_report, outline_summary
 from colocation_advisor.report.plan_outline import Detail
 from colocation_advisor.report.problems import count_leading, outline_problems
-from featurestore.findings.ranking import shorten_names
+from diagnosis.findings.ranking import shorten_names
 from featurestore.records.findings import Findings
 from jobs.runtime.json_conversion import escape_unprintable
 from jobs.runtime.text_wrapping import share_width

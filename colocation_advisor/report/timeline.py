@@ -10,8 +10,8 @@ import pyarrow as pa
 from colocation_advisor.report.blocks import ProblemCard
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.plots import draw_time_axis
-from featurestore.problems.periods import Span, list_harm_periods
-from featurestore.problems.titles import name_cause
+from diagnosis.problems.periods import Span, list_harm_periods
+from diagnosis.problems.titles import name_cause
 from featurestore.records.findings import Findings
 from featurestore.records.problems import Problem
 from pipeline.formats import Names, join_workloads

@@ -20,17 +20,17 @@ from colocation_advisor.scanner.kept_scan import KeptScan, ScanRecord, build_sca
 from colocation_advisor.scanner.options import ScanOptions
 from colocation_advisor.scanner.question import answer_question, find_workload, resolve_days
 from colocation_advisor.scanner.result import ScanResult
+from diagnosis.causes.rollouts import find_slow_revisions
+from diagnosis.findings.node_map import read_node_map
+from diagnosis.findings.plot_queries import MAX_PLOTS, build_plots
+from diagnosis.findings.ranking import Evidence
+from diagnosis.place.service_rows import measure_services
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.node_map import read_node_map
-from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
-from featurestore.findings.ranking import Evidence
 from featurestore.incidents.history.claims import list_claims, mark_windows
 from featurestore.incidents.history.loss import tabulate_loss
 from featurestore.incidents.history.occurrences import select_period, select_victims
 from featurestore.loss.attribution import KnownCause, list_causes
 from featurestore.loss.calls import list_call_claims, list_confirmed
-from featurestore.loss.rollouts import find_slow_revisions
-from featurestore.loss.service_rows import measure_services
 from featurestore.loss.windows import measure_windows
 from featurestore.records.findings import Findings
 from featurestore.records.incidents import Incident

@@ -20,7 +20,7 @@ from colocation_advisor.scanner.cache_directory import CLUSTER, STORE_FILE, defa
 from colocation_advisor.scanner.connection import connect_prometheus
 from colocation_advisor.scanner.options import ScanOptions, parse_headers, validate_options
 from colocation_advisor.scanner.result import ScanResult
-from featurestore.problems.published import read_plan
+from diagnosis.problems.published import read_plan
 from featurestore.records.findings import Findings
 from featurestore.registry.slices import digest_code
 from featurestore.registry.snapshot_file import load_snapshot, write_snapshot
@@ -37,7 +37,7 @@ from pipeline.times import format_time
 T = TypeVar("T")
 
 #: A change to the code of any of these packages can change a result.
-PACKAGES: Final = ("colocation_advisor", "pipeline", "featurestore", "rules", "jobs")
+PACKAGES: Final = ("colocation_advisor", "pipeline", "featurestore", "diagnosis", "rules", "jobs")
 _SNAPSHOT_FILE: Final = "result.snapshot"
 _RECORD_SUFFIX: Final = ".record"
 

@@ -13,13 +13,13 @@ from colocation_advisor.scanner.cache_directory import CLUSTER
 from colocation_advisor.scanner.kept_scan import KeptScan, ScanRecord, use_kept_scan
 from colocation_advisor.scanner.options import MAX_DAYS, ScanOptions, validate_options
 from colocation_advisor.scanner.result import ScanResult
+from diagnosis.findings.node_map import read_node_map
+from diagnosis.findings.plot_queries import MAX_PLOTS, build_plots
+from diagnosis.findings.ranking import suggest_workloads
+from diagnosis.problems import published
+from diagnosis.problems.measured_range import choose_reference
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.node_map import read_node_map
-from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
-from featurestore.findings.ranking import suggest_workloads
 from featurestore.incidents.history.occurrences import select_victims
-from featurestore.problems import published
-from featurestore.problems.measured_range import choose_reference
 from featurestore.records.findings import Coverage, Findings
 from featurestore.records.incidents import Incident
 from featurestore.store.database import Store

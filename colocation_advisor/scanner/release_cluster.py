@@ -13,7 +13,7 @@ from colocation_advisor.scanner.connection import read_cluster
 from colocation_advisor.scanner.kept_scan import KeptScan, ScanRecord, use_kept_scan
 from colocation_advisor.scanner.options import ScanOptions, validate_options
 from colocation_advisor.scanner.result import ScanResult
-from featurestore.problems.published import encode_plan
+from diagnosis.problems.published import encode_plan
 from featurestore.snapshot import TABLES, empty_snapshot
 from featurestore.store.window_queries import read_windows
 from featurestore.store.workload_peaks import measure_peaks

@@ -7,8 +7,8 @@ import pandas as pd
 import pyarrow as pa
 
 from colocation_advisor.report.html import render_report
-from featurestore.findings.node_map import NodeMap
-from featurestore.findings.pair_plots import PairPlot
+from diagnosis.findings.node_map import NodeMap
+from diagnosis.findings.pair_plots import PairPlot
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import HOURLY_LOSS
 from pipeline.schemas import WINDOWS

@@ -12,11 +12,11 @@ from litestar.exceptions import PermissionDeniedException
 
 from colocation_advisor.report.selection import Selection, build_selection, complete_range
 from colocation_advisor.server.auth import GRANTED_NAMESPACE
-from featurestore.findings.harm import rank_urgency
-from featurestore.problems import published
+from diagnosis.findings.harm import rank_urgency
+from diagnosis.problems import published
+from diagnosis.team_access.namespaces import Namespace
 from featurestore.records.findings import Findings
 from featurestore.snapshot import Snapshot
-from featurestore.team_access.namespaces import Namespace
 from jobs.config import Settings, client_factories, cluster_names
 from jobs.runtime.litestar_setup import HttpRequest
 from pipeline.records import Period

@@ -1,4 +1,1 @@
-"""Measure harm, follow it through calls, and divide it among its causes. `services` is the entry point.
-
-`windows` and `activations` estimate what each found pair cost.
-"""
+"""Measure each workload's harm, calls and conditions by the minute, and the hourly loss that the fits estimate."""

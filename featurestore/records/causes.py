@@ -77,7 +77,7 @@ class CauseRow:
         party: The ``cause`` of its incidents in JSON, or None if only the models find it.
         scope: Which findings are one problem, or None if the cause is not listed.
         alerts: Whether its harm may raise an alert.
-        sentence: The title of a problem without its figures. `featurestore.problems.titles` fills it in.
+        sentence: The title of a problem without its figures. `diagnosis.problems.titles` fills it in.
         is_internal: Whether it lies within the service or behind it. It then needs more harm to be listed.
     """
 

@@ -87,7 +87,7 @@ class ActionKind(StrEnum):
 
 
 class Severity(StrEnum):
-    """The severity of a finding, the worst first. `featurestore.findings.status` decides it."""
+    """The severity of a finding, the worst first. `diagnosis.findings.status` decides it."""
 
     CRITICAL = "critical"
     WARNING = "warning"
@@ -100,7 +100,7 @@ class Severity(StrEnum):
 
 
 class FindingState(StrEnum):
-    """The state of a finding at the end of the data. `featurestore.findings.status` decides it."""
+    """The state of a finding at the end of the data. `diagnosis.findings.status` decides it."""
 
     ACTIVE = "active"
     #: Changed, not yet tested.
@@ -701,7 +701,7 @@ class BaselineCheck(msgspec.Struct, frozen=True):
 
 
 class Acceptance(msgspec.Struct, frozen=True):
-    """Harm that its victim can accept as known. See `featurestore.findings.acceptance`.
+    """Harm that its victim can accept as known. See `diagnosis.findings.acceptance`.
 
     Attributes:
         id: The ID for the annotation.

@@ -5,7 +5,7 @@ alerts are all derived from it. A null loss is unknown, not zero. Request time a
 be added. A request or a pod is *affected* while the cause is busy on its node.
 
 Incidents and fits write what they estimate that a cause cost. The incident of a finding *claims* its victims'
-minutes, so no fit counts those again. `featurestore.loss.service_rows` adds the measured delay that neither has
+minutes, so no fit counts those again. `diagnosis.place.service_rows` adds the measured delay that neither has
 counted. The rows of ``dependency`` repeat delay: that of a callee, as each of its callers felt it.
 """
 
@@ -26,7 +26,7 @@ HOUR: Final = timedelta(hours=1)
 DAY: Final = timedelta(days=1)
 #: How long the rows are stored.
 RETENTION: Final = 90 * DAY
-#: The ``source`` of the rows that `featurestore.loss.service_rows` measures.
+#: The ``source`` of the rows that `diagnosis.place.service_rows` measures.
 SERVICES: Final = "services"
 
 #: The columns that identify a cause of loss. Those that do not apply are empty.

@@ -1,4 +1,4 @@
-"""The records of a problem and of its alerts. `featurestore.problems` makes both."""
+"""The records of a problem and of its alerts. `diagnosis.problems` makes both."""
 
 from datetime import datetime
 from enum import StrEnum

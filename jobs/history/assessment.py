@@ -16,24 +16,24 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
+from diagnosis.facts.circumstances import History, add_measurements, read_history
+from diagnosis.facts.cluster_load import read_cluster_load
+from diagnosis.facts.memory_excess import MemoryExcess, find_memory_excess
+from diagnosis.findings import acceptance
+from diagnosis.findings.ranking import Evidence, build_findings, rank_findings
+from diagnosis.findings.status import Case, add_status, has_been_silent, list_unsupported
+from diagnosis.harm.course import Course, read_courses
+from diagnosis.harm.impact import list_felt, rate_harm
+from diagnosis.harm.loss_rows import select_loss
+from diagnosis.place.dependencies import add_callers_cost, link_dependencies, list_origins
+from diagnosis.problems.alerts import AlertOptions, update_alerts
+from diagnosis.problems.grouping import add_problems, join_findings, link_actions
+from diagnosis.problems.published import judge_evidence
+from diagnosis.problems.steps import insert_steps
+from diagnosis.proofs import baseline_check, changes, obstacles
+from diagnosis.proofs.selection import FixTests, Prover
 from featurestore.arrow_conversion import to_frame, to_records
-from featurestore.findings import acceptance
-from featurestore.findings.cluster_load import read_cluster_load
-from featurestore.findings.course import Course, read_courses
-from featurestore.findings.dependencies import add_callers_cost, link_dependencies, list_origins
-from featurestore.findings.impact import list_felt, rate_harm
-from featurestore.findings.loss_rows import select_loss
-from featurestore.findings.memory_excess import MemoryExcess, find_memory_excess
-from featurestore.findings.ranking import Evidence, build_findings, rank_findings
-from featurestore.findings.status import Case, add_status, has_been_silent, list_unsupported
 from featurestore.incidents.history.claims import list_claims, mark_windows
-from featurestore.problems.alerts import AlertOptions, update_alerts
-from featurestore.problems.grouping import add_problems, join_findings, link_actions
-from featurestore.problems.published import judge_evidence
-from featurestore.problems.steps import insert_steps
-from featurestore.proofs import baseline_check, changes, obstacles
-from featurestore.proofs.measurements import History, add_measurements, read_history
-from featurestore.proofs.selection import FixTests, Prover
 from featurestore.records.findings import CpuLimit, Finding, Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import DAY, RETENTION
 from featurestore.records.load_curves import LoadCurve, TermChoice, read_curves

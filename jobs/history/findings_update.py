@@ -19,19 +19,21 @@ from duckdb import DuckDBPyConnection
 from filelock import FileLock
 from msgspec.structs import replace
 
-from featurestore.findings.ranking import Evidence
+from diagnosis.causes import rollouts
+from diagnosis.findings.ranking import Evidence
+from diagnosis.place.service_rows import measure_services
+from diagnosis.problems import findings_table, published
+from diagnosis.problems.alerts import AlertOptions
+from diagnosis.problems.model_plots import save_plots
+from diagnosis.team_access.namespaces import map_function_teams
 from featurestore.incidents.history.claims import list_claims
-from featurestore.loss import rollouts
-from featurestore.loss.service_rows import measure_services
 from featurestore.loss.usual_level import REACH
-from featurestore.problems import published
-from featurestore.problems.alerts import AlertOptions
 from featurestore.records.finding_parts import SlowRevision
 from featurestore.records.findings import Findings, NoisyNeighbour, SlowRollout
 from featurestore.records.hourly_loss import DAY, HOUR, RETENTION, SERVICES, floor_hour
 from featurestore.records.incidents import Incident
 from featurestore.records.memory import Memory
-from featurestore.registry import findings_table, models
+from featurestore.registry import models
 from featurestore.registry.snapshot_builder import build_snapshot, publish_snapshot
 from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
 from featurestore.store import (
@@ -46,8 +48,6 @@ from featurestore.store.action_pods import read_function_index
 from featurestore.store.database import Store
 from featurestore.store.pod_starts import read_pod_starts
 from featurestore.store.workload_peaks import read_memory_peaks
-from featurestore.team_access.namespaces import map_function_teams
-from featurestore.training.model_plots import save_plots
 from jobs.config import KubernetesSettings, PrometheusSettings, Settings, client_factories
 from jobs.history.assessment import AssessmentOptions, assess, choose_windows
 from jobs.history.news import find_news

@@ -4,14 +4,14 @@ from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import Final
 
+from diagnosis.problems import findings_table
+from diagnosis.problems.published import NO_PLAN_NOTE
+from diagnosis.proofs.changes import ROLLOUT, find_changes, list_roles
 from featurestore.loss.traffic import Measurements
-from featurestore.problems.published import NO_PLAN_NOTE
-from featurestore.proofs.changes import ROLLOUT, find_changes, list_roles
 from featurestore.records.findings import Findings
 from featurestore.records.incidents import Incident
 from featurestore.records.memory import Memory
 from featurestore.records.proofs import ChangeKind, FixVerdict
-from featurestore.registry import findings_table
 from featurestore.store import incident_queries, loss_queries, memory_tables, window_queries
 from featurestore.store.database import Store
 from pipeline.records import Period

@@ -10,7 +10,7 @@ import duckdb
 import pyarrow as pa
 from duckdb import DuckDBPyConnection, DuckDBPyRelation
 
-from featurestore.registry.findings_table import add_missing_problems
+from diagnosis.problems.findings_table import add_missing_problems
 from featurestore.store import analyst_views, recovery
 from featurestore.store.analyst_views import VIEWS
 from featurestore.store.database import Store

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Final
 
-from featurestore.findings.harm import rank_urgency
+from diagnosis.findings.harm import rank_urgency
 from featurestore.records.finding_parts import ComparedOption
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.impact import IMPACT

@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from featurestore.findings.ranking import omit_kinds
+from diagnosis.findings.ranking import omit_kinds
 from featurestore.records.finding_parts import Action, ActionKind, Change, Edit, PodStarts
 from featurestore.records.findings import NoisyNeighbour
 from pipeline.formats import format_duration, format_share

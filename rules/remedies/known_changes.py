@@ -1,6 +1,6 @@
 """Read from the cluster's objects what has changed, and whether a remedy for a finding is in place.
 
-This is evidence for `featurestore.proofs.selection` and `featurestore.findings.status`.
+This is evidence for `diagnosis.proofs.selection` and `diagnosis.findings.status`.
 """
 
 import hashlib
@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from featurestore.proofs import changes
+from diagnosis.proofs import changes
 from featurestore.records.findings import (
     CpuLimit,
     Finding,

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
-from featurestore.findings.memory_excess import MemoryExcess
+from diagnosis.facts.memory_excess import MemoryExcess
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import Action, ActionKind
 from featurestore.records.incidents import ResourceKind

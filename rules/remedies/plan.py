@@ -11,10 +11,10 @@ from typing import Final, NamedTuple
 
 from msgspec import structs
 
-from featurestore.findings.cluster_load import ClusterLoad
-from featurestore.findings.dependencies import add_callers_cost
-from featurestore.findings.harm import weigh_harm
-from featurestore.findings.ranking import shorten_names
+from diagnosis.facts.cluster_load import ClusterLoad
+from diagnosis.findings.harm import weigh_harm
+from diagnosis.findings.ranking import shorten_names
+from diagnosis.place.dependencies import add_callers_cost
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import Action, ActionKind, Alternative, ChosenFix, CpuUsage
 from featurestore.records.findings import BUSY_CLUSTER, Dependency, Finding, Findings, NoisyNeighbour

@@ -4,8 +4,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from featurestore.findings.cluster_load import ClusterLoad
-from featurestore.findings.dependencies import group_callers
+from diagnosis.facts.cluster_load import ClusterLoad
+from diagnosis.place.dependencies import group_callers
 from featurestore.records.finding_parts import (
     Action,
     Change,

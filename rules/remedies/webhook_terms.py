@@ -15,8 +15,8 @@ from typing import Final
 
 import numpy as np
 
+from diagnosis.facts.cluster_load import ClusterLoad
 from featurestore.array_types import Floats
-from featurestore.findings.cluster_load import ClusterLoad
 from featurestore.records.findings import NoisyNeighbour
 from featurestore.records.load_curves import TermChoice, follows_load
 from featurestore.records.verdicts import Reason

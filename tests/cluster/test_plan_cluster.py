@@ -15,8 +15,8 @@ import pytest
 
 from colocation_advisor.scanner.connection import read_cluster
 from colocation_advisor.scanner.options import ScanOptions
+from diagnosis.findings.ranking import Evidence, build_findings
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.ranking import Evidence, build_findings
 from featurestore.loss.attribution import list_causes
 from featurestore.loss.windows import measure_windows
 from featurestore.records.finding_parts import Action

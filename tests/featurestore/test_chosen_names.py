@@ -5,11 +5,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from diagnosis.team_access.namespaces import Namespace
 from featurestore.records.verdicts import Reason, Verdict
 from featurestore.registry.snapshot_builder import build_snapshot
 from featurestore.store import migrations
 from featurestore.store.database import Store
-from featurestore.team_access.namespaces import Namespace
 from featurestore.verdict_rules import spare_unidentified
 from pipeline.collectors.placements import placement_row
 from pipeline.function_names import FUNCTION_LABELS, FunctionIndex, is_unidentified, name_unidentified

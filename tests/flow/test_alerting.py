@@ -15,11 +15,11 @@ import pytest
 
 from colocation_advisor.server.metrics.exposition import CONTENT_TYPE, MetricsExporter
 from dashboards.generate import RULES
-from featurestore.problems.published import read_findings
+from diagnosis.problems.published import read_findings
+from diagnosis.team_access.namespaces import make_alias
 from featurestore.records.findings import NoisyNeighbour
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
-from featurestore.team_access.namespaces import make_alias
 from jobs.config import Settings
 from jobs.history.learn import run_training
 from jobs.runtime.request_counters import ServerCounters

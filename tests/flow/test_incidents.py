@@ -12,7 +12,7 @@ import pytest
 from benchmarks.accuracy.inputs import run_command
 from colocation_advisor import scan
 from colocation_advisor.cli import main
-from featurestore.problems.published import read_findings
+from diagnosis.problems.published import read_findings
 from featurestore.registry.snapshot_file import load_snapshot
 from jobs.config import load_settings
 from jobs.history import collect

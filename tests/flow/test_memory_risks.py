@@ -7,9 +7,9 @@ import msgspec
 import pyarrow as pa
 
 from colocation_advisor.report.terminal import render_details
-from featurestore.problems.published import encode_plan, read_plan
+from diagnosis.problems.published import encode_plan, read_plan
+from diagnosis.team_access.namespaces import Namespace, restrict_snapshot
 from featurestore.records.findings import Findings
-from featurestore.team_access.namespaces import Namespace, restrict_snapshot
 from jobs.config import PrometheusSettings, client_factories
 from pipeline.collectors.memory_peaks import read_allocatable, read_held_peak
 from pipeline.records import Period

@@ -7,9 +7,9 @@ import pandas as pd
 import pytest
 from msgspec.structs import replace
 
+from diagnosis.findings.ranking import Evidence
+from diagnosis.place.service_rows import measure_services
 from featurestore.arrow_conversion import from_frame
-from featurestore.findings.ranking import Evidence
-from featurestore.loss.service_rows import measure_services
 from featurestore.records.finding_parts import SlowRevision
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import HOUR, to_loss_table

@@ -17,7 +17,7 @@ from packaging.utils import canonicalize_name
 
 pytestmark = pytest.mark.wheel
 
-PACKAGES = ("colocation_advisor", "pipeline", "featurestore", "rules", "jobs")
+PACKAGES = ("colocation_advisor", "pipeline", "featurestore", "diagnosis", "rules", "jobs")
 
 
 def run(*command: str | Path, cwd: Path, code: int = 0) -> str:

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from colocation_advisor.doctor.webhook_checks import check_findings
-from featurestore.problems.published import encode_plan
+from diagnosis.problems.published import encode_plan
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour
 from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentVictim
 from featurestore.records.load_curves import TermChoice

@@ -6,10 +6,10 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from colocation_advisor.scanner.connection import ClusterView
-from featurestore.findings.impact import Rating
-from featurestore.findings.ranking import Evidence, build_findings
-from featurestore.findings.status import Case, judge
-from featurestore.proofs.measurements import add_measurements, read_history
+from diagnosis.facts.circumstances import add_measurements, read_history
+from diagnosis.findings.ranking import Evidence, build_findings
+from diagnosis.findings.status import Case, judge
+from diagnosis.harm.impact import Rating
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.incidents import Incident
 from featurestore.records.proofs import FixVerdict, Proof

@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from featurestore.findings.pair_plots import build_plot
+from diagnosis.findings.pair_plots import build_plot
 from featurestore.snapshot import Snapshot
 from tests.support.snapshots import snapshot
 

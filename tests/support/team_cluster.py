@@ -8,11 +8,12 @@ from pathlib import Path
 import msgspec
 import pyarrow as pa
 
-from featurestore.findings.acceptance import ANNOTATION
-from featurestore.findings.ranking import build_findings
+from diagnosis.findings.acceptance import ANNOTATION
+from diagnosis.findings.ranking import build_findings
+from diagnosis.problems.alerts import AlertOptions
+from diagnosis.problems.published import encode_plan, read_evidence
+from diagnosis.team_access.namespaces import map_function_teams
 from featurestore.incidents.history.loss import tabulate_loss
-from featurestore.problems.alerts import AlertOptions
-from featurestore.problems.published import encode_plan, read_evidence
 from featurestore.records.findings import OvercommittedNode, SlowReplica, Unexplained
 from featurestore.records.incidents import (
     Disruption,
@@ -24,7 +25,6 @@ from featurestore.records.incidents import (
 )
 from featurestore.snapshot import Snapshot
 from featurestore.store.database import Store
-from featurestore.team_access.namespaces import map_function_teams
 from jobs.config import StoreSettings
 from pipeline.records import KubeContext
 from pipeline.schemas import WINDOWS

@@ -22,8 +22,8 @@ from colocation_advisor.server.selection import (
     parse_range,
     select_snapshot,
 )
+from diagnosis.harm.loss_rows import select_loss
 from featurestore.arrow_conversion import decode_dictionaries
-from featurestore.findings.loss_rows import select_loss
 from featurestore.snapshot import Snapshot
 from jobs.config import Settings
 from jobs.config.cluster_names import require_known_cluster

@@ -1,4 +1,4 @@
-"""Export the alerts that the service has stored. `featurestore.problems.alerts` decides them."""
+"""Export the alerts that the service has stored. `diagnosis.problems.alerts` decides them."""
 
 from collections.abc import Iterator
 from datetime import datetime
@@ -7,11 +7,11 @@ from typing import Final
 from prometheus_client.metrics_core import Metric
 
 from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts, limit_by_namespace
-from featurestore.problems.published import read_plan
+from diagnosis.problems.published import read_plan
+from diagnosis.team_access.namespaces import identify_for_receiver, identify_for_victim, map_function_teams
 from featurestore.records.findings import Findings
 from featurestore.records.problems import Alert
 from featurestore.snapshot import Snapshot, map_function_namespaces
-from featurestore.team_access.namespaces import identify_for_receiver, identify_for_victim, map_function_teams
 from pipeline.workload_names import WorkloadName
 
 _COPIED_LABELS: Final = ("name", "aggressor", "kind", "severity", "summary", "cause", "named_cause")

@@ -13,7 +13,7 @@ from msgspec.structs import asdict
 from prometheus_client.metrics_core import Metric
 
 from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts, gauges_from_rows, limit_by_namespace
-from featurestore.problems.published import read_findings
+from diagnosis.problems.published import read_findings
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.snapshot import Snapshot, map_function_namespaces
 from pipeline.workload_names import WorkloadName

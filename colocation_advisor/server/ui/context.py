@@ -22,16 +22,16 @@ from colocation_advisor.server.api.recommendations import Recommend
 from colocation_advisor.server.api.sources import Sources
 from colocation_advisor.server.auth import NAMESPACE_PAGES
 from colocation_advisor.server.selection import HISTORY_TIMEOUT
-from featurestore.findings.acceptance import list_accepted
-from featurestore.findings.ranking import omit_kinds
-from featurestore.problems.published import read_incidents
+from diagnosis.findings.acceptance import list_accepted
+from diagnosis.findings.ranking import omit_kinds
+from diagnosis.problems.published import read_incidents
+from diagnosis.team_access.namespaces import Namespace, make_alias, select_namespace
 from featurestore.records.findings import Finding, Findings, NoisyNeighbour, Subject
 from featurestore.records.incidents import Incident
 from featurestore.records.problems import Problem
 from featurestore.records.trials import TrialStatus
 from featurestore.snapshot import Snapshot, iter_rows
 from featurestore.store.database import Store
-from featurestore.team_access.namespaces import Namespace, make_alias, select_namespace
 from jobs.config import Settings
 from pipeline.errors import BadInput
 from pipeline.workload_names import FOREIGN_WORKLOAD, replace_names

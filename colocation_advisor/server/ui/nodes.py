@@ -33,7 +33,7 @@ from colocation_advisor.server.ui.parts import (
     render_problems,
     tiles,
 )
-from featurestore.findings.node_map import insert_peaks, locate_findings, read_residents
+from diagnosis.findings.node_map import insert_peaks, locate_findings, read_residents
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.incidents import SharedResource
 from featurestore.snapshot import iter_rows

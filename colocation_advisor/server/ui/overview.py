@@ -31,13 +31,13 @@ from colocation_advisor.server.ui.parts import (
     render_problems,
     render_risks,
 )
-from featurestore.findings.acceptance import list_annotation_errors
-from featurestore.findings.harm import rank_urgency, sum_by_hour
-from featurestore.findings.loss_rows import select_loss
-from featurestore.findings.node_map import find_worst_incident
-from featurestore.findings.ranking import shorten_names
-from featurestore.problems.periods import Span
-from featurestore.problems.published import read_loss
+from diagnosis.findings.acceptance import list_annotation_errors
+from diagnosis.findings.harm import rank_urgency, sum_by_hour
+from diagnosis.findings.node_map import find_worst_incident
+from diagnosis.findings.ranking import shorten_names
+from diagnosis.harm.loss_rows import select_loss
+from diagnosis.problems.periods import Span
+from diagnosis.problems.published import read_loss
 from featurestore.records.causes import Cause
 from featurestore.records.hourly_loss import HOURLY_LOSS
 from featurestore.records.incidents import Incident

@@ -22,10 +22,10 @@ from colocation_advisor.server.ui.listing import (
     time_cell,
     workload_cell,
 )
-from featurestore.findings.node_map import read_node_map, read_node_memory
-from featurestore.problems.grouping import list_problems
-from featurestore.problems.measured_range import add_time_before
-from featurestore.problems.titles import describe_effect, name_cause
+from diagnosis.findings.node_map import read_node_map, read_node_memory
+from diagnosis.problems.grouping import list_problems
+from diagnosis.problems.measured_range import add_time_before
+from diagnosis.problems.titles import describe_effect, name_cause
 from featurestore.records.finding_parts import Action, Severity
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.risks import Risk

@@ -31,17 +31,17 @@ from colocation_advisor.server.ui.parts import (
     render_history,
     render_workload_usage,
 )
-from featurestore.findings.acceptance import identify_acceptance, index_acceptances, list_annotation_errors
+from diagnosis.findings.acceptance import identify_acceptance, index_acceptances, list_annotation_errors
+from diagnosis.problems.grouping import list_problems
+from diagnosis.problems.published import read_incidents, read_plan, read_plots
+from diagnosis.problems.titles import name_cause
+from diagnosis.team_access.namespaces import disguise, list_team_ids
 from featurestore.incidents.history.occurrences import group_repeats
-from featurestore.problems.grouping import list_problems
-from featurestore.problems.published import read_incidents, read_plan, read_plots
-from featurestore.problems.titles import name_cause
 from featurestore.records.causes import CAUSES, Cause
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Finding, Findings, NodeFinding, NoisyNeighbour, Subject
 from featurestore.records.incidents import Incident, ResourceKind
 from featurestore.records.problems import Problem
-from featurestore.team_access.namespaces import disguise, list_team_ids
 
 _MAX_PLOTTED_CHANGES: Final = 6
 _MAX_ACCEPTANCES: Final = 20

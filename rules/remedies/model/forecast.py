@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from diagnosis.facts.cluster_load import ClusterLoad
 from featurestore.array_types import Floats, Ints, Mask
-from featurestore.findings.cluster_load import ClusterLoad
 from featurestore.records.load_curves import predict_latency
 from pipeline.workload_names import WorkloadName
 from rules.affinity.node_terms import HOSTNAME

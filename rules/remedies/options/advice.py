@@ -4,8 +4,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
+from diagnosis.problems.titles import advise_on_place, advise_on_service
 from featurestore.numeric.coincidence import happens_only_during, to_periods
-from featurestore.problems.titles import advise_on_place, advise_on_service
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import ActionKind, Fact, FactKind, Replicas
 from featurestore.records.findings import (

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import numpy as np
 from msgspec import structs
 
-from featurestore.findings.cluster_load import ClusterLoad
+from diagnosis.facts.cluster_load import ClusterLoad
 from featurestore.records.finding_parts import ActionKind, Change, ComparedOption
 from featurestore.records.findings import Crowding, Finding, NoisyNeighbour, OvercommittedNode
 from featurestore.records.incidents import ResourceKind

@@ -17,10 +17,10 @@ from colocation_advisor.report.markdown import render_markdown
 from colocation_advisor.report.plan_outline import format_gain, outline_action_page
 from colocation_advisor.report.problems import outline_problems
 from colocation_advisor.report.terminal import render_summary
-from featurestore.findings.ranking import Evidence, build_findings
+from diagnosis.findings.ranking import Evidence, build_findings
+from diagnosis.problems.grouping import add_problems, list_problems
+from diagnosis.problems.published import judge_evidence
 from featurestore.incidents.history.loss import tabulate_loss
-from featurestore.problems.grouping import add_problems, list_problems
-from featurestore.problems.published import judge_evidence
 from featurestore.records.causes import IncidentCause
 from featurestore.records.finding_parts import (
     Action,

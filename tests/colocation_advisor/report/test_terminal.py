@@ -8,8 +8,8 @@ from rich.text import Text
 
 from colocation_advisor.report.blocks import Outline, Section, Table
 from colocation_advisor.report.terminal import render_details, render_outline, render_summary
-from featurestore.problems.grouping import add_problems
-from featurestore.problems.published import read_findings
+from diagnosis.problems.grouping import add_problems
+from diagnosis.problems.published import read_findings
 from featurestore.records.finding_parts import Account, Action, Change, Harm, LostTime
 from featurestore.records.findings import Findings, Neighbours, NoisyNeighbour, OwnLoad
 from tests.support.sample_findings import build_snapshot

@@ -8,7 +8,7 @@ from msgspec import structs
 from colocation_advisor.cli.findings_output import FindingsFormat, write_result
 from colocation_advisor.scanner.output_files import locate_proposals, patch_file_name, write_patches
 from colocation_advisor.scanner.result import ScanResult
-from featurestore.problems.grouping import add_problems
+from diagnosis.problems.grouping import add_problems
 from featurestore.records.findings import Findings, OwnLoad
 from rules.remedies.plan import add_plan
 from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, container, edited, find_hog, workload

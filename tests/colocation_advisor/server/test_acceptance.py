@@ -7,8 +7,8 @@ import httpx
 import pytest
 from msgspec.structs import replace
 
-from featurestore.findings import acceptance
-from featurestore.problems.published import read_findings
+from diagnosis.findings import acceptance
+from diagnosis.problems.published import read_findings
 from featurestore.records.causes import Cause
 from featurestore.records.findings import Findings, NoisyNeighbour, Subject
 from tests.support.assessments import complete_findings

@@ -24,12 +24,12 @@ from colocation_advisor.server.auth import (
 )
 from colocation_advisor.server.session_cookie import MAX_TOKEN_BYTES
 from colocation_advisor.server.ui.routes import PAGES
-from featurestore.problems.published import encode_plan, read_findings, read_plan
+from diagnosis.problems.published import encode_plan, read_findings, read_plan
+from diagnosis.team_access.namespaces import Namespace, restrict_snapshot
 from featurestore.records.finding_parts import Action, ActionKind, Change
 from featurestore.records.findings import Findings
 from featurestore.records.incidents import HarmKind, Incident, IncidentVictim
 from featurestore.store.database import Store
-from featurestore.team_access.namespaces import Namespace, restrict_snapshot
 from tests.support import team_cluster
 from tests.support.metrics import list_alert_labels
 from tests.support.sample_findings import UNTIL, WEB, loss_row, pair

@@ -6,9 +6,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from featurestore.findings.ranking import Evidence, build_findings
+from diagnosis.findings.ranking import Evidence, build_findings
+from diagnosis.problems.grouping import add_problems
 from featurestore.incidents.procedure import find_incidents
-from featurestore.problems.grouping import add_problems
 from featurestore.records.incidents import HarmKind, Incident
 from pipeline.counted_resources import GPU_MEMORY, PROCESS_IDS
 from pipeline.node_timeline import NodeSeries as N

@@ -8,11 +8,11 @@ import pyarrow as pa
 import pytest
 from msgspec.structs import replace
 
+from diagnosis.facts.circumstances import History
+from diagnosis.proofs.obstacles import describe_finished_job
 from featurestore.incidents.history.claims import list_claims, mark_windows
 from featurestore.incidents.history.loss import tabulate_loss
 from featurestore.incidents.history.occurrences import select_period, update_occurrences
-from featurestore.proofs.measurements import History
-from featurestore.proofs.obstacles import describe_finished_job
 from featurestore.records.causes import IncidentCause
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import HOUR, Claim, floor_hour

@@ -8,9 +8,9 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
+from diagnosis.place.service_rows import measure_services
 from featurestore.arrow_conversion import from_frame, to_frame
 from featurestore.loss.calls import list_call_claims
-from featurestore.loss.service_rows import measure_services
 from featurestore.records.causes import Cause
 from featurestore.records.findings import Subject, identify_slow_callee
 from featurestore.records.hourly_loss import HOUR, to_loss_table

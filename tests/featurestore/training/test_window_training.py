@@ -11,7 +11,7 @@ import pytest
 
 from colocation_advisor.cli import main
 from colocation_advisor.server.metrics.exposition import render_families, snapshot_families
-from featurestore.problems.published import read_findings
+from diagnosis.problems.published import read_findings
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.schemas import WINDOW_PAIRS
 from featurestore.store import collected_windows, window_queries

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
+from diagnosis.findings.ranking import Evidence, build_findings
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.ranking import Evidence, build_findings
 from featurestore.windows.analysis import analyze_windows
 from featurestore.windows.types import WindowOptions
 from tests.support.window_model import pod, service, to_windows

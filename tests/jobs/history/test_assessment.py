@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from colocation_advisor.report.terminal import render_summary
-from featurestore.findings.ranking import Evidence
+from diagnosis.findings.ranking import Evidence
 from featurestore.incidents.history.loss import tabulate_loss
 from featurestore.records.causes import IncidentCause
 from featurestore.records.findings import Findings, NoisyNeighbour

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from featurestore.problems.published import NO_PLAN_NOTE, read_findings
+from diagnosis.problems.published import NO_PLAN_NOTE, read_findings
 from featurestore.records.findings import Findings
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store

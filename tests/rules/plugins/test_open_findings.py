@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from featurestore.problems.published import encode_plan
+from diagnosis.problems.published import encode_plan
 from featurestore.records.finding_parts import FindingState, Harm, Severity
 from featurestore.records.findings import Finding, Findings, NoisyNeighbour, SlowNode
 from pipeline.objects import pod_from_mapping

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from featurestore.problems.grouping import add_problems
-from featurestore.problems.steps import insert_steps, select_steps
+from diagnosis.problems.grouping import add_problems
+from diagnosis.problems.steps import insert_steps, select_steps
 from featurestore.records.finding_parts import Action, ActionKind, Harm, Severity
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, Unexplained
 from rules.remedies import functions

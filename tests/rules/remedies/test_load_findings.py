@@ -15,8 +15,8 @@ import pyarrow as pa
 import pytest
 from msgspec.structs import replace
 
-from featurestore.findings.cluster_load import ClusterLoad, read_cluster_load
-from featurestore.problems.grouping import add_problems
+from diagnosis.facts.cluster_load import ClusterLoad, read_cluster_load
+from diagnosis.problems.grouping import add_problems
 from featurestore.records.finding_parts import Action, Harm, Severity
 from featurestore.records.findings import Crowding, Findings, SlowNode
 from featurestore.records.load_curves import LoadCurve

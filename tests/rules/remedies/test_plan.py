@@ -4,7 +4,7 @@ import pytest
 from msgspec import structs
 from msgspec.structs import replace
 
-from featurestore.findings.status import Case, judge
+from diagnosis.findings.status import Case, judge
 from featurestore.records.finding_parts import (
     Action,
 )

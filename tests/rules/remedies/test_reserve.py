@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from featurestore.findings import ranking
+from diagnosis.findings import ranking
 from featurestore.records.causes import IncidentCause
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Findings, OwnMemory

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from featurestore.problems.grouping import add_problems
+from diagnosis.problems.grouping import add_problems
 from featurestore.records.finding_parts import Action, Edit
 from featurestore.records.findings import Findings, OwnLoad
 from pipeline.records import Period

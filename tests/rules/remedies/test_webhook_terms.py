@@ -10,8 +10,8 @@ from typing import NamedTuple
 import pyarrow as pa
 import pytest
 
-from featurestore.findings.cluster_load import read_cluster_load
-from featurestore.problems.published import encode_plan
+from diagnosis.facts.cluster_load import read_cluster_load
+from diagnosis.problems.published import encode_plan
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.load_curves import LoadCurve, TermChoice
 from pipeline.records import Period

@@ -11,7 +11,7 @@ import httpx
 import msgspec
 import pytest
 
-from featurestore.problems.published import encode_plan, rank_model
+from diagnosis.problems.published import encode_plan, rank_model
 from featurestore.records.finding_parts import Action, ActionKind
 from featurestore.snapshot import Snapshot
 from rules.hosts.label_keys import JOB_LABEL, PE_LABEL

@@ -9,12 +9,12 @@ from datetime import timedelta
 import httpx
 import pytest
 
-from featurestore.problems.published import read_incidents
+from diagnosis.problems.published import read_incidents
+from diagnosis.team_access.namespaces import make_alias
 from featurestore.records.causes import Cause
 from featurestore.records.findings import Subject
 from featurestore.snapshot import Snapshot
 from featurestore.store.database import Store
-from featurestore.team_access.namespaces import make_alias
 from tests.support import team_cluster
 from tests.support.plan_clusters import WEB
 from tests.support.sample_findings import CART, UNTIL, build_snapshot

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from colocation_advisor.server.ui import overview
-from featurestore.problems.published import encode_plan, rank_model
+from diagnosis.problems.published import encode_plan, rank_model
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import Action, ActionKind, FindingState
 from featurestore.records.findings import Findings, NoisyNeighbour, Subject, Unexplained

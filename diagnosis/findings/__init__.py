@@ -1,0 +1,1 @@
+"""Findings: their list, their status, their explanations and their plots."""

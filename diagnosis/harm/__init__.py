@@ -1,0 +1,1 @@
+"""The first part of an answer: how much a victim felt, and when."""

@@ -1,0 +1,302 @@
+"""Write the divided delay of services as rows of `HOURLY_LOSS`.
+
+The list keeps only what is clear, and leaves out the time that an incident or a fit has already counted as its cost.
+The answer about a range takes every part. Arrays have one value for each minute of a `Clock`.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime
+from typing import Any, Final
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pyarrow.compute as pc
+from numpy.lib.stride_tricks import sliding_window_view
+
+from diagnosis.place.services import Origin, Service, divide_delays
+from featurestore.array_types import Floats, Mask
+from featurestore.arrow_conversion import to_frame
+from featurestore.loss.calls import LIST_Z, CallGraph
+from featurestore.loss.traffic import (
+    MIN_SLOWDOWN,
+    Measurements,
+    Traffic,
+    by_hour,
+    share_of,
+    sum_hours,
+    sum_nearby_hour,
+)
+from featurestore.numeric.minutes import MINUTES_PER_HOUR, encode_minutes
+from featurestore.records.causes import Cause
+from featurestore.records.finding_parts import SlowRevision
+from featurestore.records.findings import Subject
+from featurestore.records.hourly_loss import HOURLY_LOSS, SERVICES, Remainder, floor_hour, join_rows
+from featurestore.records.impact import IMPACT, Spell
+from pipeline.schemas import CALLS
+
+#: Inherited delay is stored for an hour if it is this share of the usual time of that hour's requests.
+_MIN_INHERITED: Final = 0.005
+
+_Columns = dict[str, Any]
+
+
+def measure_services(
+    windows: pa.Table,
+    loss: pa.Table,
+    since: datetime,
+    revisions: Sequence[SlowRevision] = (),
+    calls: pa.Table | None = None,
+) -> pa.Table:
+    """Return the rows of `HOURLY_LOSS` with the source `SERVICES`, from the hour of a time on.
+
+    Args:
+        windows: Rows of `pipeline.schemas.WINDOWS`. Those before `since` supply the usual level.
+        loss: The rows of the other sources in the time of the windows.
+        since: The time.
+        revisions: The slow revisions.
+        calls: Rows of `pipeline.schemas.CALLS` in the time of the windows.
+    """
+    if not len(windows):
+        return HOURLY_LOSS.empty_table()
+    cluster = Measurements(windows)
+    graph = CallGraph(CALLS.empty_table() if calls is None else calls)
+    serving = set(windows["workload"].filter(pc.greater(windows["requests"], 0)).unique().to_pylist())
+    is_harm = pc.field("cause").isin([cause.value for cause in Cause]) & pc.field("last_seen").is_valid()
+    harmed = loss.filter(is_harm & (pc.field("source") != SERVICES))["victim"].unique().to_pylist()
+    called = {name for name in cluster.workloads if graph.read_callers(name)}
+    parts: list[_Columns] = []
+    for service, callees in divide_delays(cluster, graph, {*serving, *called, *harmed}, loss, revisions, LIST_Z):
+        parts += ServiceRows(service, callees).describe_for_list()
+    return join_rows(map(pd.DataFrame, parts), SERVICES).filter(pc.field("hour") >= floor_hour(since))
+
+
+def merge_paths(parts: Mapping[Origin, Floats]) -> dict[Origin, Floats]:
+    """Add up what comes from one cause on several paths, and keep the path that has most of it."""
+    groups = defaultdict[tuple[Subject, bool], list[Origin]](list)
+    for origin in parts:
+        groups[origin.subject, bool(origin.calls)].append(origin)
+    merged = {}
+    for origins in groups.values():
+        main = max(origins, key=lambda origin: parts[origin].sum())
+        merged[main] = np.sum([parts[origin] for origin in origins], axis=0)
+    return merged
+
+
+class ServiceRows:
+    """The rows of one service. Their times are in epoch seconds.
+
+    Args:
+        service: The service.
+        callees: The workloads that it calls.
+    """
+
+    def __init__(self, service: Service, callees: Mapping[str, Service]) -> None:
+        self._service = service
+        self._traffic = service.traffic
+        self._callees = callees
+        self._parts = merge_paths(service.parts)
+
+    def describe_for_list(self) -> Iterator[_Columns]:
+        """Yield the traffic, and the clear delay and failures of each cause."""
+        traffic = self._traffic
+        yield _describe_traffic(self._service.name, traffic, True)
+        for origin, part_s in self._parts.items():
+            delay_s = self._select_inherited(origin, part_s) if origin.calls else self._select_own(origin, part_s)
+            if delay_s.any():
+                yield self._describe_delay(origin, delay_s)
+        rollout = Subject(Cause.ROLLOUT, self._service.name)
+        if rollout in self._service.causes.estimates and Origin(rollout) not in self._parts:
+            yield self._describe_delay(Origin(rollout), self._select_own(Origin(rollout), 0.0 * traffic.delay_s))
+        for origin, errors in self.attribute_failures().items():
+            if not origin.is_known:
+                attempts = sum_nearby_hour(traffic.attempts)
+                errors = errors * (sum_nearby_hour(errors) >= IMPACT.failure_share * attempts)
+            yield self._to_rows(origin, errors, {"errors": sum_hours(errors)})
+
+    def select_range(self, minutes: Mask, excess_s: float) -> dict[Origin, Floats]:
+        """Return the parts of the delay in some minutes, whose requests took `excess_s` longer than usual in all.
+
+        A long range can have no such excess, and yet contain harm. It then keeps only the parts that are clear.
+        """
+        traffic = self._traffic
+        if excess_s:  # The faster minutes offset some of the delay of the others.
+            scale = excess_s / traffic.delay_s[minutes].sum()
+            return {origin: part_s * minutes * scale for origin, part_s in self._parts.items()}
+        is_large_harm = self._flag_large_harm(minutes)
+        parts = {}
+        for origin, part_s in self._parts.items():
+            is_estimated = origin.is_known and origin.subject.cause not in (Cause.CROWDING, Cause.OWN_LOAD)
+            is_clear = (part_s >= MIN_SLOWDOWN * traffic.usual_s) & (is_large_harm | is_estimated)
+            parts[origin] = part_s * minutes * is_clear
+        return parts
+
+    def describe_range(self, minutes: Mask, parts: Mapping[Origin, Floats]) -> Iterator[_Columns]:
+        """Yield the traffic and the failures in some minutes, and the result of `select_range`."""
+        yield _describe_traffic(self._service.name, self._traffic, minutes)
+        for origin, part_s in parts.items():
+            yield self._describe_delay(origin, part_s)
+        for origin, errors in self.attribute_failures().items():
+            yield self._to_rows(origin, errors * minutes, {"errors": sum_hours(errors * minutes)})
+
+    def _select_own(self, origin: Origin, part_s: Floats) -> Floats:
+        traffic = self._traffic
+        estimate = self._service.causes.estimates.get(origin.subject)
+        cost_s = estimate.cost_s if estimate else 0.0 * part_s
+        match origin.subject.cause:
+            case Cause.ROLLOUT:  # Only this stage measures its steady cost.
+                assert estimate
+                part_s = part_s + cost_s - estimate.rise_s
+            case Cause.UNEXPLAINED:
+                part_s = part_s * self._flag_large_harm(2 * part_s > traffic.delay_s)
+                if part_s.any():
+                    part_s = part_s * ~self._service.flag_caller_side()
+            case Cause.OWN_LOAD:
+                part_s = part_s * self._flag_large()
+            case Cause.CROWDING:
+                part_s = (part_s - cost_s) * (self._flag_large() | (estimate is not None))
+            case Cause.CPU_LIMIT if estimate is None:
+                part_s = part_s * self._flag_large()
+            case _:
+                part_s = part_s * (traffic.clock.extend(cost_s) == 0)
+        return np.asarray(part_s * (part_s >= MIN_SLOWDOWN * traffic.usual_s))
+
+    def _select_inherited(self, origin: Origin, part_s: Floats) -> Floats:
+        traffic = self._traffic
+        if not origin.is_known:
+            part_s = part_s * (self._flag_large() & (4 * part_s >= traffic.delay_s))
+        is_stored = sum_hours(part_s) >= _MIN_INHERITED * sum_hours(traffic.usual_s)
+        return part_s * np.repeat(is_stored, MINUTES_PER_HOUR)
+
+    def _flag_large(self) -> Mask:
+        """Flag the minutes that are slower than an ordinary daily cycle makes them."""
+        return self._traffic.latency_s >= IMPACT.large_factor * self._traffic.usual_s
+
+    def _flag_large_harm(self, is_counted: Mask) -> Mask:
+        return np.asarray(np.any([self._flag_spells(spell, is_counted) for spell in IMPACT.large_harm], axis=0))
+
+    def _flag_spells(self, spell: Spell, is_counted: Mask) -> Mask:
+        """Flag the spans of a spell's length that reach its factor as a whole, and in most of their minutes."""
+        traffic = self._traffic
+        is_slow = is_counted & (traffic.latency_s >= spell.factor * traffic.usual_s) & (traffic.requests > 0)
+        if not is_slow.any():
+            return is_slow
+
+        def sum_spans(values: Floats | Mask) -> Floats:
+            return np.asarray(sliding_window_view(values, spell.minutes).sum(axis=1))
+
+        is_spell = 2 * sum_spans(is_slow) > sum_spans(traffic.requests > 0)
+        is_spell &= sum_spans(traffic.latency_s) >= spell.factor * sum_spans(traffic.usual_s)
+        is_spell &= sum_spans(traffic.requests) >= IMPACT.min_requests
+        is_spell &= 2 * sum_spans(traffic.requests > 0) > spell.minutes
+        return np.asarray(np.convolve(is_spell, np.ones(spell.minutes)) > 0)
+
+    def attribute_failures(self) -> dict[Origin, Floats]:
+        """Return the added failures that no incident has counted, by origin.
+
+        Those of a minute belong to the cause of most of a clear delay. Requests can also fail at once, so next come
+        the incidents of the service and of its callees, and the slow replicas if mainly those failed. The rest is
+        unexplained.
+        """
+        service = self._service
+        traffic = self._traffic
+        estimates = service.causes.estimates
+        counted = sum((each.errors for each in estimates.values()), np.zeros(traffic.clock.count))
+        failures = traffic.added_failures * (counted == 0)
+        if not failures.any():
+            return {}
+        min_part_s = np.maximum(traffic.delay_s / 2, IMPACT.own_cause * traffic.usual_s)
+        owners = [(origin, part_s > min_part_s) for origin, part_s in self._parts.items()]
+        owners = [(origin, is_owned) for origin, is_owned in owners if origin.is_known or origin.calls]
+        owners += [(Origin(subject), each.is_acute) for subject, each in estimates.items()]
+        for call in service.calls.times:
+            if call.is_confirmed and call.callee in self._callees:
+                of_callee = self._callees[call.callee].causes.estimates
+                owners += [(Origin(subject, (call,)), each.is_acute) for subject, each in of_callee.items()]
+        by_origin = defaultdict[Origin, Floats](lambda: np.zeros(traffic.clock.count))
+        for origin, is_owned in owners:
+            by_origin[origin] += failures * is_owned
+            failures = failures * ~is_owned
+        shares = self._share_failures_by_node()
+        for subject, share in shares.items():
+            by_origin[Origin(subject)] += failures * share
+        is_shared = np.any([share > 0 for share in shares.values()], axis=0)
+        by_origin[Origin(Subject(Cause.UNEXPLAINED, service.name))] += failures * ~is_shared
+        return merge_paths({origin: errors for origin, errors in by_origin.items() if errors.any()})
+
+    def _share_failures_by_node(self) -> dict[Subject, Floats]:
+        """Return each slow replica's share of the failures, where most would not have occurred on the other nodes."""
+        traffic = self._traffic
+        failed = np.fmax(traffic.read("failed_requests"), 0.0)
+        attempts = failed + traffic.row_requests
+        node = to_frame(traffic.windows.select(["node"]))["node"]
+        slow = [subject for subject in self._service.causes.estimates if subject.cause is Cause.SLOW_REPLICA]
+        is_slow = {subject: node.isin([subject.node]).to_numpy() for subject in slow}
+        if not is_slow:
+            return {}
+        is_inside = np.any(list(is_slow.values()), axis=0)
+        failed_inside = traffic.sum(failed * is_inside)
+        attempts_elsewhere = traffic.sum(attempts * ~is_inside)
+        expected = traffic.sum(attempts) * share_of(traffic.sum(failed * ~is_inside), attempts_elsewhere)
+        is_local = (2 * expected < traffic.sum(failed)) & (attempts_elsewhere > 0)
+        return {
+            subject: share_of(traffic.sum(failed * rows), failed_inside) * is_local
+            for subject, rows in is_slow.items()
+        }
+
+    def _describe_delay(self, origin: Origin, delay_s: Floats) -> _Columns:
+        usual_s = self._traffic.usual_s
+        is_affected = delay_s > 0
+        columns = {
+            "request_s": sum_hours(delay_s),
+            "affected_requests": sum_hours(self._traffic.requests * is_affected),
+            "affected_latency_s": sum_hours((usual_s + delay_s) * is_affected),
+            "usual_latency_s": sum_hours(usual_s * is_affected),
+        }
+        return self._to_rows(origin, delay_s, columns)
+
+    def _to_rows(self, origin: Origin, amounts: Floats, columns: Mapping[str, Floats]) -> _Columns:
+        return self._name_origin(origin) | _select_hours(self._service.name, self._traffic, amounts, columns)
+
+    def _name_origin(self, origin: Origin) -> _Columns:
+        subject = origin.subject
+        if not origin.calls:
+            estimate = self._service.causes.estimates.get(subject)
+            return dict(estimate.names) if estimate else {"cause": subject.cause.value}
+        name = self._service.name
+        return {
+            "cause": Cause.DEPENDENCY.value,
+            "origin": subject.id,
+            "path": " ".join(call.callee for call in origin.calls),
+            "address": next((call.address for call in origin.calls if call.is_foreign(name)), ""),
+            "is_confirmed": origin.is_confirmed,
+        }
+
+
+def _describe_traffic(name: str, traffic: Traffic, minutes: Mask | bool) -> _Columns:
+    has_requests = np.repeat(sum_hours(traffic.requests * minutes) > 0, MINUTES_PER_HOUR)
+    totals = {
+        "requests": traffic.requests,
+        "latency_s": traffic.latency_s,
+        "usual_latency_s": traffic.usual_s,
+        "pod_s": traffic.pod_s,
+        "running_s": traffic.cpu_s + traffic.usual_wait_s,
+    }
+    columns = {column: sum_hours(values * minutes) for column, values in totals.items()}
+    rows = _select_hours(name, traffic, np.where(has_requests, traffic.requests, traffic.pod_s) * minutes, columns)
+    return rows | {"cause": Remainder.TRAFFIC.value, "last_seen": np.nan}
+
+
+def _select_hours(name: str, traffic: Traffic, amounts: Floats, columns: Mapping[str, Floats]) -> _Columns:
+    """Return the columns for the hours that have any of the `amounts`."""
+    hours = by_hour(amounts)
+    is_used = hours.any(axis=1)
+    minutes_after = np.argmax(hours[:, ::-1] > 0, axis=1)
+    hourly = {
+        **columns,
+        "hour": traffic.clock.hours,
+        "last_seen": traffic.clock.hours + 3600 - 60 * minutes_after,
+        "minutes": encode_minutes(hours),
+    }
+    return {"victim": name, **{column: values[is_used] for column, values in hourly.items()}}

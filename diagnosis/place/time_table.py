@@ -1,0 +1,162 @@
+"""Say where the time of a service's requests went in a range, and in which place the added time was spent."""
+
+import math
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+import numpy as np
+
+from diagnosis.place.services import Service
+from featurestore.array_types import Floats, Mask
+from featurestore.loss.calls import Call, CallTimes
+from featurestore.loss.traffic import MIN_SLOWDOWN
+from featurestore.records.finding_parts import StepKind, TimeChart, TimeStep
+from featurestore.records.impact import IMPACT
+from featurestore.store.timelines import MAX_POINTS, OTHERS
+
+#: The table and the chart name this many callees of a workload. The others are summed.
+_MAX_CALLEES: Final = 3
+
+
+def find_place(service: Service, minutes: Mask) -> list[str]:
+    """Return the calls to the deepest workload or backend that holds most of the delay, from the service on.
+
+    The result is empty if neither the service itself nor one callee has more than half of the delay.
+    """
+    within = defaultdict[str, float](float)
+    paths: dict[str, tuple[float, list[str]]] = {}
+    own_s = -float(service.unplaced_s[minutes].sum())
+    for origin, part_s in service.parts.items():
+        seconds = float(part_s[minutes].sum())
+        path = [service.name, *(call.callee for call in origin.calls)]
+        own_s += seconds * (not origin.calls)
+        for depth, name in enumerate(path[1:], 2):
+            within[name] += seconds
+            paths[name] = max(paths.get(name, (-1.0, [])), (seconds, path[:depth]))
+    half_s = float(service.traffic.delay_s[minutes].sum()) / 2
+    if own_s > half_s:
+        return [service.name]
+    return max((paths[name][1] for name in within if within[name] > half_s), key=len, default=[])
+
+
+class TimeTable:
+    """The usual and the actual time of a request, divided along a path of calls.
+
+    Attributes:
+        steps: The rows. There are none if the service has no timed calls.
+        notes: Sentences on why the rows do not add up.
+    """
+
+    def __init__(self, service: Service, callees: Mapping[str, Service], path: list[str], minutes: Mask) -> None:
+        self._callees = callees
+        self._path = path
+        self._minutes = minutes & ~service.calls.is_missing
+        self.notes: list[str] = []
+        self.steps: list[TimeStep] = []
+        if service.calls.is_missing[minutes].any():
+            self._add_note("No calls were recorded in some minutes, so it is not known where their time went.")
+        requests = self._sum(service.traffic.requests)
+        if requests and any(self._sum(each.duration_s) for each in service.calls.times.values()):
+            self.steps = list(self._divide(service, 0, 1 / requests, 1 / requests))
+            rises = [(step.actual_s - step.usual_s, step.kind.value) for step in self.steps]
+            if path == [service.name] and max(rises)[1] == StepKind.CALLS:
+                self._add_note(
+                    "The calls took longer, but that may have arisen in the caller: only some of its replicas saw"
+                    " it, its calls to unrelated callees rose alike, or it was short of CPU."
+                )
+
+    def _sum(self, values: Floats) -> float:
+        return float(values[self._minutes].sum())
+
+    def _divide(self, service: Service, depth: int, usual_scale: float, scale: float) -> Iterator[TimeStep]:
+        """Yield the steps of one workload. The scales convert its totals to the time of one request."""
+        traffic = service.traffic
+        usual_s = self._sum(service.calls.usual_outside_s)
+        outside_s = self._sum(service.calls.outside_s)
+        if min(usual_s / self._sum(traffic.usual_s), outside_s / self._sum(traffic.latency_s)) < -MIN_SLOWDOWN:
+            self._add_note("Some calls run in parallel or in the background, so they add up to more than a request.")
+        yield TimeStep(StepKind.ITSELF, service.name, depth, usual_scale * max(usual_s, 0), scale * max(outside_s, 0))
+
+        if any(self._sum(each.duration_s * each.is_long_poll) for each in service.calls.times.values()):
+            self._add_note("Calls that take far longer than a request, such as long polls, are left out.")
+        next_name = self._path[depth + 1] if depth + 1 < len(self._path) else ""
+        others = np.zeros(2)
+        for number, (call, times) in enumerate(_rank_calls(service, self._minutes, next_name)):
+            is_awaited = ~times.is_long_poll
+            usual_s = self._sum(times.usual_s * is_awaited)
+            actual_s = self._sum(times.duration_s * is_awaited)
+            if number >= _MAX_CALLEES:
+                others += (usual_s, actual_s)
+                continue
+            more_s = self._sum(times.count * times.usual_call_s * is_awaited) - usual_s
+            if more_s <= max(IMPACT.own_cause * usual_s, MIN_SLOWDOWN * self._sum(traffic.usual_s)):
+                more_s = 0.0
+            step = TimeStep(StepKind.CALLS, call.callee, depth, usual_scale * usual_s, scale * (actual_s - more_s))
+            yield step
+            if call.callee == next_name:
+                yield from self._descend(step, times)
+            if more_s:
+                yield TimeStep(StepKind.MORE_CALLS, call.callee, depth, 0.0, scale * more_s)
+        if others.any():
+            yield TimeStep(StepKind.CALLS, OTHERS, depth, usual_scale * float(others[0]), scale * float(others[1]))
+
+    def _descend(self, step: TimeStep, times: CallTimes) -> Iterator[TimeStep]:
+        """Divide the time of some calls by what their callee measured."""
+        callee = self._callees.get(step.workload)
+        if callee is None or not (callee.traffic.has_own_latency or callee.calls.times):
+            return
+        traffic = callee.traffic
+        requests = self._sum(traffic.requests)
+        totals_s = np.array([self._sum(traffic.usual_s), self._sum(traffic.latency_s)])
+        calls_s = np.array([self._sum(times.count * times.usual_call_s), self._sum(times.duration_s)])
+        if not (totals_s.all() and calls_s.all()):
+            return
+        # A callee's mean includes other callers, so it can exceed the time of these calls.
+        measured = np.minimum(totals_s / requests * self._sum(times.count) / calls_s, 1.0)
+        step_s = np.array([step.usual_s, step.actual_s])
+        if not any(each.duration_s.any() for each in callee.calls.times.values()):
+            self._add_note("No calls of the last callee were timed, so its own time includes any that it makes.")
+        yield from self._divide(callee, step.depth + 1, *(step_s * measured / totals_s).tolist())
+        if not np.allclose(measured, 1.0):
+            yield TimeStep(StepKind.NOT_MEASURED, step.workload, step.depth + 1, *(step_s * (1 - measured)).tolist())
+
+    def _add_note(self, note: str) -> None:
+        if note not in self.notes:
+            self.notes.append(note)
+
+
+def _rank_calls(service: Service, minutes: Mask, first: str = "") -> list[tuple[Call, CallTimes]]:
+    """Return the calls for which requests waited in some minutes, the largest rise first."""
+
+    def rank(item: tuple[Call, CallTimes]) -> tuple[bool, float]:
+        call, times = item
+        return call.callee == first, float((times.duration_s - times.usual_s)[minutes].sum())
+
+    items = service.calls.times.items()
+    awaited = [(call, times) for call, times in items if (times.duration_s * ~times.is_long_poll)[minutes].any()]
+    return sorted(awaited, key=rank, reverse=True)
+
+
+def chart_time(service: Service, minutes: Mask, shown: Mask) -> TimeChart | None:
+    """Return the mean time of a request in the `shown` minutes, with the callees that matter most in some of them."""
+    traffic = service.traffic
+    clock = traffic.clock
+    positions = np.flatnonzero(shown & (np.cumsum(traffic.requests) > 0))
+    length = clock.window_minutes * math.ceil(len(positions) / clock.window_minutes / MAX_POINTS)
+    if len(positions) <= length:
+        return None
+
+    def sum_points(values: Floats) -> Floats:
+        return np.add.reduceat(values[positions], np.arange(0, len(positions), length))
+
+    layers = defaultdict[str, Floats](lambda: np.zeros(clock.count))
+    layers[service.name] = service.calls.outside_s
+    for number, (call, times) in enumerate(_rank_calls(service, minutes)):
+        layers[call.callee if number < _MAX_CALLEES else OTHERS] += times.duration_s * ~times.is_long_poll
+    requests = sum_points(traffic.requests)
+    means = {}
+    for name, total_s in layers.items():
+        points = zip(sum_points(total_s).tolist(), requests.tolist(), strict=True)
+        means[name] = [round(max(seconds, 0.0) / count, 6) if count else None for seconds, count in points]
+    return TimeChart((60.0 * (clock.first + positions[::length])).tolist(), means)

@@ -1,0 +1,387 @@
+"""Group findings into problems.
+
+Most findings name their problem themselves: all pairs of one aggressor and kind of resource belong together. The
+others have only their times as evidence, from which `join_findings` decides. `list_problems` then sums up each group
+for the reported period, and changes no membership.
+"""
+
+import math
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from datetime import datetime
+from typing import Final
+
+from msgspec.structs import replace
+
+from diagnosis.findings.harm import rank_urgency
+from diagnosis.findings.ranking import shorten_names
+from diagnosis.harm.course import PLANNED_FOR
+from diagnosis.harm.impact import is_only_estimated
+from diagnosis.problems.titles import write_title
+from featurestore.array_types import Floats
+from featurestore.numeric.coincidence import (
+    MIN_AGREEMENT,
+    coincides,
+    happens_only_during,
+    measure_agreement,
+    to_periods,
+)
+from featurestore.records.causes import CAUSES, Cause, Scope
+from featurestore.records.finding_parts import ActionKind, FactKind, FindingState
+from featurestore.records.findings import (
+    BUSY_CLUSTER,
+    CpuLimit,
+    Dependency,
+    Finding,
+    Findings,
+    NodeFinding,
+    NoisyNeighbour,
+    OtherCause,
+    ServiceSlowdown,
+    SlowRollout,
+    Unexplained,
+    UnknownCause,
+)
+from featurestore.records.incidents import LASTING, HarmKind, Incident, SharedResource
+from featurestore.records.problems import Problem
+from pipeline.formats import Names
+
+_Periods = Sequence[tuple[datetime, datetime]]
+
+#: Two services slow down together if each is slow for this share of the other's slow time.
+_TOGETHER: Final = 0.5
+
+
+def join_findings(findings: Findings, incidents: Iterable[Incident], background: Collection[str] = ()) -> Findings:
+    """Set ``part_of`` and ``is_consequence`` of the findings whose calls or times link them to others.
+
+    No finding joins one of the `background`, which has the IDs of those that nobody felt.
+    """
+    causes = _Causes([each for each in findings.all_causes if each.id not in background], incidents)
+    periods = {finding.id: _list_periods(finding, findings.since) for finding in findings.other_causes}
+    joined = []
+    for finding in findings.other_causes:
+        owner = causes.explain(finding, periods[finding.id])
+        joined.append(replace(finding, part_of=owner, is_consequence=bool(owner)))
+    slowdowns = [each for each in joined if CAUSES[each.cause].scope is Scope.TIME and not each.is_consequence]
+    problem_ids = _group_by_time(slowdowns, periods)
+    joined = [replace(finding, part_of=problem_ids.get(finding.id, finding.part_of)) for finding in joined]
+    by_id = {finding.id: finding for finding in (*findings.findings, *joined)}
+    felt = [finding for finding in joined if finding.id not in background]
+    return replace(findings, other_causes=[_join_origin(each, by_id, felt) for each in joined])
+
+
+def _join_origin(finding: OtherCause, by_id: Mapping[str, Finding], others: Sequence[Finding]) -> OtherCause:
+    if not isinstance(finding, Dependency):
+        return finding
+    origin = by_id.get(finding.linked_id) or _find_slowdown(finding, others)
+    if origin is None:
+        return finding
+    if isinstance(origin, SlowRollout):  # The delay is more than the rollout was charged with, but has the same fix.
+        finding = replace(finding, linked_id=origin.id, origin_cause=origin.cause)
+    return replace(finding, part_of=origin.problem_id, is_consequence=origin.is_consequence)
+
+
+def _find_slowdown(finding: Dependency, others: Iterable[Finding]) -> Finding | None:
+    """Return the origin's listed finding for the same times, if it gives no reason or the rollout at their start."""
+    causes = [Cause.UNEXPLAINED]
+    if finding.fact and finding.fact.kind is FactKind.ROLLOUT:
+        causes.append(Cause.ROLLOUT)
+    minutes = _list_minutes(finding.periods)
+    for other in (each for each in others if isinstance(each, ServiceSlowdown | SlowRollout)):
+        is_candidate = other.victim == finding.path[-1] and other.cause in causes
+        if (
+            is_candidate
+            and not other.is_consequence
+            and len(minutes & _list_minutes(other.periods)) > _TOGETHER * len(minutes)
+        ):
+            return other
+    return None
+
+
+def _leads_problem(finding: Finding, others: Iterable[Finding]) -> bool:
+    """Return False for inherited delay that joins the problem of its origin."""
+    return not isinstance(finding, Dependency) or not (finding.linked_id or _find_slowdown(finding, others))
+
+
+class _Causes:
+    """The times at which the causes of some findings were active, by the IDs of their problems."""
+
+    def __init__(self, findings: Sequence[Finding], incidents: Iterable[Incident]) -> None:
+        by_id = {incident.id: incident for incident in incidents}
+        self._shortages = defaultdict[str, dict[str, Incident]](dict)
+        self._slowdowns = defaultdict[str, list[tuple[datetime, datetime]]](list)
+        for finding in sorted(findings, key=rank_urgency, reverse=True):
+            problem = finding.problem_subject.id
+            if finding.is_withdrawn:
+                continue
+            if finding.cause is not Cause.UNKNOWN and CAUSES[finding.cause].alerts:
+                self._shortages[problem].update({name: by_id[name] for name in finding.incidents if name in by_id})
+            elif isinstance(finding, CpuLimit | SlowRollout | Dependency) and _leads_problem(finding, findings):
+                self._slowdowns[problem] += finding.periods
+            elif finding.cause is Cause.MEMORY_LIMIT:
+                kills = [by_id[name] for name in finding.incidents if name in by_id]
+                self._slowdowns[problem] += [(each.start, each.last_seen) for each in kills]
+
+    def explain(self, finding: Finding, periods: _Periods) -> str:
+        """Return the problem of which a finding may be a consequence, or ""."""
+        if not periods or finding.is_withdrawn:
+            return ""
+        slow = to_periods(periods)
+        for problem, shortages in self._shortages.items():
+            if happens_only_during(
+                slow, _to_periods(each for each in shortages.values() if _can_explain(each, finding))
+            ):
+                return problem
+        if finding.cause is Cause.OWN_LOAD or finding.resource:
+            return ""
+        during = self._find_shortage(slow)
+        return during if during or finding.cause is Cause.UNKNOWN else self.find_coinciding(slow)
+
+    def _find_shortage(self, slow: Floats) -> str:
+        """A shortage can do its harm in a part of its time, so it may be longer than the slow periods."""
+        starved = self._list_starved()
+        return next((name for name in starved if coincides(slow, starved[name], LASTING.total_seconds())), "")
+
+    def find_coinciding(self, slow: Floats) -> str:
+        """Return the problem that began and ended with some slow periods, or ""."""
+        active = self._list_starved() | {name: to_periods(times) for name, times in self._slowdowns.items()}
+        agreements = {name: measure_agreement(slow, periods) for name, periods in active.items()}
+        fitting = [name for name in active if agreements[name] >= MIN_AGREEMENT and coincides(slow, active[name])]
+        return max(fitting, key=agreements.__getitem__, default="")
+
+    def _list_starved(self) -> dict[str, Floats]:
+        return {name: _to_periods(filter(_has_starved, own.values())) for name, own in self._shortages.items()}
+
+
+def find_coinciding_problem(findings: Findings, periods: _Periods) -> Problem | None:
+    """Return the listed problem that began and ended with some times in which a service was slow, if any."""
+    if not periods:
+        return None
+    listed = [finding for finding in findings.all_causes if not finding.is_background]
+    name = _Causes(listed, findings.incidents).find_coinciding(to_periods(periods))
+    return next((problem for problem in findings.problems if problem.id == name), None)
+
+
+def _can_explain(shortage: Incident, finding: Finding) -> bool:
+    if finding.cause is Cause.OWN_LOAD or not finding.resource:
+        # The load of a culprit or a crowd is what filled the node, so their own slowdown is the same problem.
+        return any(each.workload == finding.victim for each in (*shortage.culprits, *shortage.crowd))
+    return (shortage.node, shortage.resource) == (finding.subject.node, finding.resource)
+
+
+def _to_periods(shortages: Iterable[Incident]) -> Floats:
+    return to_periods([(each.start, each.last_seen) for each in shortages])
+
+
+def _list_periods(finding: Finding, since: datetime | None) -> _Periods:
+    """Return the times of harm that has no cause on its own node: those in the reported period, if there are any."""
+    if not isinstance(finding, ServiceSlowdown | UnknownCause) or finding.cause in (Cause.CROWDING, Cause.DEPENDENCY):
+        return []
+    return [(start, end) for start, end in finding.periods if since is None or end >= since] or finding.periods
+
+
+def _has_starved(incident: Incident) -> bool:
+    return any(victim.harm != [HarmKind.LATENCY] for victim in incident.victims)
+
+
+def _group_by_time(slowdowns: Sequence[Finding], periods: Mapping[str, _Periods]) -> dict[str, str]:
+    """Return the ID of each finding's problem, which has all services that slow down together."""
+    minutes = {each.id: _list_minutes(periods[each.id]) for each in slowdowns}
+    groups: list[list[Finding]] = []
+    for finding in slowdowns:
+        related = [group for group in groups if any(_slow_down_together(finding, other, minutes) for other in group)]
+        groups = [group for group in groups if group not in related]
+        groups.append([finding, *(other for group in related for other in group)])
+    problem_ids: dict[str, str] = {}
+    # The oldest group comes first, so that a new one cannot take its ID.
+    groups.sort(key=lambda group: min((min(minutes[each.id], default=math.inf), each.victim) for each in group))
+    for group in groups:
+        subject = group[0].problem_subject
+        if subject.id in problem_ids.values():  # Only its victims tell a second unexplained problem from the first.
+            subject = subject._replace(victim=min(each.victim for each in group))
+        problem_ids |= {each.id: subject.id for each in group}
+    return problem_ids
+
+
+def _list_minutes(periods: _Periods) -> set[int]:
+    """Return the minutes since the epoch that some periods touch."""
+    bounds = ((math.floor(start.timestamp() / 60), math.ceil(end.timestamp() / 60)) for start, end in periods)
+    return {minute for first, stop in bounds for minute in range(first, stop)}
+
+
+def _slow_down_together(one: Finding, other: Finding, minutes: Mapping[str, set[int]]) -> bool:
+    own = minutes[one.id]
+    others = minutes[other.id]
+    return bool(own and others) and len(own & others) >= _TOGETHER * max(len(own), len(others))
+
+
+def add_problems(findings: Findings) -> Findings:
+    """Fill in `Findings.problems` for the period that the findings report. Background makes no problem."""
+    problems = list_problems(findings, findings.all_causes)
+    return replace(findings, problems=[problem for problem in problems if not problem.is_background])
+
+
+def list_problems(findings: Findings, selected: Iterable[Finding]) -> list[Problem]:
+    """Return the problems of some findings, with background, the most urgent first. They describe only those."""
+    groups = defaultdict[str, list[Finding]](list)
+    for finding in sorted(selected, key=_rank_finding, reverse=True):
+        groups[finding.problem_id].append(finding)
+    names = shorten_names(findings)
+    incidents = {incident.id: incident for incident in findings.incidents}
+    problems = [_sum_up(group, incidents, names, findings.until) for group in groups.values()]
+    problems.sort(key=lambda problem: _rank_problem(groups[problem.id][0]), reverse=True)
+    return link_actions(replace(findings, problems=problems)).problems
+
+
+def link_actions(findings: Findings) -> Findings:
+    """Give each problem its restraint, or else its first own fix, so that a new worst victim does not change it.
+
+    An action is the *own* action of the first problem that it helps. A problem without an own fix gets the fix or the
+    advice for its most urgent finding that has one.
+    """
+    positions = defaultdict[str, list[int]](list)
+    for position, action in enumerate(findings.plan):
+        for name in action.finding_ids:
+            positions[name].append(position)
+    for finding in findings.other_causes:
+        if isinstance(finding, Dependency):
+            positions[finding.id] += positions.get(finding.linked_id, ())
+
+    def rank(position: int) -> tuple[bool, bool]:
+        action = findings.plan[position]
+        return action.kind is ActionKind.RESTRAIN, action.is_fix
+
+    problems = []
+    owned: set[int] = set()
+    for problem in findings.problems:
+        planned = [position for name in problem.findings for position in positions[name]]
+        own_fixes = sorted(position for position in set(planned) - owned if findings.plan[position].is_fix)
+        owned.update(planned)
+        problems.append(replace(problem, action=max([*own_fixes, *planned], key=rank, default=None)))
+    return replace(findings, problems=problems)
+
+
+def _rank_state(finding: Finding) -> tuple[bool, ...]:
+    return not finding.is_withdrawn, finding.is_current, not finding.is_solved
+
+
+def _rank_problem(worst: Finding) -> tuple[float, ...]:
+    return *_rank_state(worst), *rank_urgency(worst)
+
+
+def _rank_finding(finding: Finding) -> tuple[float, ...]:
+    """Rank the harm of a culprit to others above equally severe harm to itself."""
+    harms_others = finding.problem_subject.aggressor != finding.victim
+    return (
+        not finding.is_consequence,
+        *_rank_state(finding),
+        finding.severity.level,
+        not finding.is_background,
+        harms_others,
+        *rank_urgency(finding),
+    )
+
+
+def _sum_up(
+    group: Sequence[Finding], incidents: Mapping[str, Incident], names: Names, until: datetime | None
+) -> Problem:
+    """Describe a problem by its findings, the most urgent first."""
+    worst = group[0]
+    # A selection, such as one namespace, can have nothing but the consequences.
+    consequences = [] if worst.is_consequence else [each for each in group if each.is_consequence]
+    own = [
+        each
+        for each in group
+        if (each.is_consequence, each.is_withdrawn) == (worst.is_consequence, worst.is_withdrawn)
+    ]
+    harmed = [each for each in own if each.harm.has_loss or is_only_estimated(each)] or own
+    crowd = _list_crowd(harmed)
+    culprits = [] if _is_from_load(worst) else _unique(map(_find_culprit, own))
+    suspects = _unique(name for each in harmed for name in list_suspects(each))
+    was_just_withdrawn = worst.is_withdrawn and not (until and worst.since and until - worst.since > PLANNED_FOR)
+    problem = Problem(
+        id=worst.problem_id,
+        title="",
+        cause=Cause.NEIGHBOUR if culprits else _find_cause(harmed),
+        resource=SharedResource.CPU.value if _is_from_load(worst) else worst.resource,
+        kind=worst.kind,
+        nodes=sorted({node for each in harmed for node in _list_nodes(each, incidents)}),
+        culprits=[] if worst.is_withdrawn else culprits,
+        suspects=suspects,
+        crowd=crowd,
+        victims=_unique(each.victim for each in harmed),
+        impact=worst.impact,
+        severity=worst.severity,
+        is_background=all(each.is_background for each in group),
+        state=_find_state(own),
+        needs_action=any(each.needs_action for each in own),
+        is_current=worst.is_current or was_just_withdrawn,
+        findings=[each.id for each in group],
+        consequences=[each.id for each in consequences],
+        incidents=_unique(name for each in group for name in each.incidents),
+    )
+    return replace(problem, title=write_title(problem, harmed, names))
+
+
+def _find_state(findings: Sequence[Finding]) -> FindingState:
+    """Return the state of the most urgent finding, unless it has a change that leaves most of the harm untouched."""
+    worst = findings[0]
+    if worst.state is not FindingState.CHANGED:
+        return worst.state
+    active = [each for each in findings if each.state in (FindingState.ACTIVE, FindingState.PARTLY_FIXED)]
+    changed = [each for each in findings if each.state is FindingState.CHANGED or each.state.is_proven]
+
+    def sum_harm(part: Sequence[Finding]) -> tuple[float, ...]:
+        request_s = sum(each.harm.request_s or 0.0 for each in part)
+        wait_s = sum(each.harm.wait_s or 0.0 for each in part)
+        return sum(each.disruptions for each in part), request_s, wait_s, len(part)
+
+    return FindingState.CHANGED if sum_harm(changed) > sum_harm(active) else FindingState.ACTIVE
+
+
+def _find_cause(findings: Sequence[Finding]) -> Cause:
+    """Return the cause of a problem without a culprit. Any known one says more than an unexplained slowdown."""
+    if _is_from_load(findings[0]):
+        return BUSY_CLUSTER.cause
+    listed = [each for each in findings if not each.is_background]
+    origins = {each.path[-1] for each in findings if isinstance(each, Dependency) and not each.linked_id}
+    slow_services = {each.victim for each in listed if not isinstance(each, Dependency)}
+    causes = [each.root_cause for each in listed if each.root_cause not in (Cause.UNEXPLAINED, Cause.DEPENDENCY)]
+    if origins and slow_services <= origins and not causes:
+        return Cause.DEPENDENCY
+    return next(iter(causes), Cause.UNEXPLAINED if origins else findings[0].root_cause)
+
+
+def _is_from_load(finding: Finding) -> bool:
+    return finding.problem_subject == BUSY_CLUSTER or finding.root_cause is Cause.CROWDING
+
+
+def _find_culprit(finding: Finding) -> str:
+    return finding.culprit if isinstance(finding, Dependency) else finding.subject.aggressor
+
+
+def _list_crowd(findings: Sequence[Finding]) -> list[str]:
+    costs = defaultdict[str, float](float)
+    for finding in findings:
+        if isinstance(finding, NoisyNeighbour) and finding.is_in_crowd:
+            costs[finding.aggressor] += finding.request_s or 0.0
+    return sorted(costs, key=lambda name: (-costs[name], name))
+
+
+def list_suspects(finding: Finding) -> list[str]:
+    """Return the workloads that may be to blame for a finding without an aggressor."""
+    return finding.suspects if isinstance(finding, NodeFinding | Unexplained) else []
+
+
+def _list_nodes(finding: Finding, incidents: Mapping[str, Incident]) -> list[str]:
+    if isinstance(finding, NodeFinding):
+        return [finding.node]
+    nodes = [incidents[name].node for name in finding.incidents if name in incidents]
+    if not nodes and isinstance(finding, NoisyNeighbour) and finding.contention:
+        return finding.contention.nodes
+    return nodes
+
+
+def _unique(names: Iterable[str]) -> list[str]:
+    return list(dict.fromkeys(filter(None, names)))

@@ -1,0 +1,95 @@
+"""Say when each problem did harm, from its incidents and from the minutes of its hourly loss."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Final
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from diagnosis.harm.loss_rows import index_subjects, select_causes, select_loss
+from featurestore.arrow_conversion import to_floats
+from featurestore.incidents.history import loss as incident_loss
+from featurestore.numeric.minutes import MinuteIndex
+from featurestore.records.causes import Cause
+from featurestore.records.findings import Findings
+from featurestore.records.problems import Problem
+from pipeline.records import Period
+
+#: The loss of this many findings of a problem is read. A busy cluster is one problem with hundreds of them.
+_MAX_FINDINGS: Final = 5
+#: A model finds a little loss in almost every minute. The calmest minutes are left out, up to this share of the loss.
+_IGNORED_SHARE: Final = 0.05
+#: A pause is left out if it is shorter than this share of the report's period, which limits the number of periods.
+_MIN_PAUSE_SHARE: Final = 0.01
+
+#: The first and the last moment of some harm. They are equal for a single kill.
+Span = tuple[datetime, datetime]
+
+
+def list_harm_periods(findings: Findings, problems: Sequence[Problem], loss: pa.Table) -> dict[str, list[Span]]:
+    """Return the times of harm within the period of the findings, in time order, by the ID of each problem.
+
+    Args:
+        findings: The findings, with their incidents.
+        problems: Some of their problems.
+        loss: Rows of `featurestore.records.hourly_loss`.
+    """
+    if findings.since is None or findings.until is None or findings.since >= findings.until:
+        return {}
+    period = Period(findings.since, findings.until)
+    spans = defaultdict[str, list[Span]](list)
+    for problem_id, span in _list_lossy_minutes(findings, problems, select_loss(loss, period)):
+        spans[problem_id].append(span)
+    for problem in problems:
+        ids = set(problem.incidents)
+        spans[problem.id] += [(each.start, each.last_seen) for each in findings.incidents if each.id in ids]
+    return {problem.id: _join_spans(spans[problem.id], period) for problem in problems}
+
+
+def _list_lossy_minutes(
+    findings: Findings, problems: Sequence[Problem], loss: pa.Table
+) -> Iterator[tuple[str, Span]]:
+    """Yield a problem's ID with each run of minutes in which one of its worst findings lost time or requests."""
+    ids = {name for each in problems for name in each.findings[:_MAX_FINDINGS] if name not in each.consequences}
+    by_subject = {finding.subject: finding for finding in findings.all_causes if finding.id in ids}
+    victims = pa.array([subject.victim for subject in by_subject], pa.string())
+    # The records of the incidents have more exact times than their rows.
+    is_wanted = (pc.field("source") != incident_loss.SOURCE) & pc.field("last_seen").is_valid()
+    loss = select_causes(loss.filter(is_wanted & pc.field("victim").isin(victims)), list(Cause))
+    if not loss.num_rows:
+        return
+    subjects, subject_of_row = index_subjects(loss)
+    index = MinuteIndex(loss)
+    for position, subject in enumerate(subjects):
+        finding = by_subject.get(subject)
+        if finding is None:
+            continue
+        measure = next((name for name in ("request_s", "wait_s") if getattr(finding.harm, name)), "errors")
+        shares = index.spread(np.flatnonzero(subject_of_row == position))
+        first = int(shares.minute.min())
+        amounts = shares.sum_by_minute(to_floats(loss[measure]).clip(0), first, int(shares.minute.max()) - first + 1)
+        ascending = np.sort(amounts)
+        threshold = ascending[np.searchsorted(ascending.cumsum(), _IGNORED_SHARE * amounts.sum())]
+        is_lossy = (amounts >= threshold) & (amounts > 0)
+        edges = first + np.flatnonzero(np.diff(is_lossy, prepend=False, append=False))
+        for start, end in edges.reshape(-1, 2).tolist():
+            yield finding.problem_id, (datetime.fromtimestamp(60 * start, UTC), datetime.fromtimestamp(60 * end, UTC))
+
+
+def _join_spans(spans: Iterable[Span], period: Period) -> list[Span]:
+    """Cut spans to a period, and join those that overlap or nearly touch."""
+    min_pause: timedelta = _MIN_PAUSE_SHARE * (period.until - period.since)
+    joined: list[Span] = []
+    for start, end in sorted(spans):
+        start = max(start, period.since)
+        end = min(end, period.until)
+        if start > end:
+            continue
+        if joined and start - joined[-1][1] < min_pause:
+            start, earlier_end = joined.pop()
+            end = max(end, earlier_end)
+        joined.append((start, end))
+    return joined

@@ -1,1 +1,0 @@
-"""Estimates as users see them: ranked findings, explanations of pairs, and plot data."""

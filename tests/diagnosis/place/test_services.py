@@ -1,0 +1,62 @@
+"""What is left of a service's delay. Two replicas each serve 600 requests a minute for six hours, in 20 ms."""
+
+from datetime import UTC, datetime
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from diagnosis.place.service_rows import measure_services
+from featurestore.arrow_conversion import to_frame
+from featurestore.records.hourly_loss import HOUR, to_loss_table
+from pipeline.importers.frames import convert_windows
+
+WEB = "shop/deployment/web"
+START = datetime(2026, 1, 1, tzinfo=UTC)
+
+
+def measure(minutes: range, factor: float, *known: dict, requests: float = 600, failed: float = 0) -> pd.DataFrame:
+    is_slow = np.isin(np.arange(360), minutes)
+    replica = pd.DataFrame({"time": pd.date_range(START, periods=360, freq="min"), "workload": WEB})
+    replica = replica.assign(requests=requests, latency_sum_s=requests * 0.02 * np.where(is_slow, factor, 1))
+    replica["failed_requests"] = 1 + failed * is_slow
+    windows, _ = convert_windows(pd.concat([replica.assign(pod=name, node=name) for name in "ab"], ignore_index=True))
+    common = {"hour": START + 3 * HOUR, "source": "windows", "victim": WEB, "minutes": bytes(30 * [255] + 30 * [0])}
+    loss = to_loss_table(pd.DataFrame([common | row for row in known]))
+    return to_frame(measure_services(windows, loss, START)).groupby("cause").sum(numeric_only=True)
+
+
+@pytest.mark.parametrize(
+    ("minutes", "factor", "is_listed"),
+    [(10, 2.05, True), (5, 2.05, False), (1, 30, False), (60, 1.75, True), (40, 1.75, False), (120, 1.6, False)],
+)
+def test_only_a_large_slowdown_is_stored_as_unexplained(minutes: int, factor: float, is_listed: bool) -> None:
+    lost_s = measure(range(175, 175 + minutes), factor)["request_s"]
+    assert lost_s.get("unexplained", 0) == pytest.approx(is_listed * minutes * 24 * (factor - 1))
+
+
+def test_a_few_slow_requests_are_no_large_slowdown() -> None:
+    assert list(measure(range(180, 200), 10, requests=0.2).index) == ["traffic"]
+
+
+def test_the_traffic_has_the_usual_latency_without_the_slowdown() -> None:
+    traffic = measure(range(180, 210), 3).loc["traffic"]
+    assert traffic["usual_latency_s"] / traffic["requests"] == pytest.approx(0.02)
+
+
+@pytest.mark.parametrize(
+    ("known", "expected"),
+    [
+        ({"cause": "cpu_limit", "request_s": 1000.0}, {}),
+        ({"cause": "cpu_limit", "request_s": 400.0}, {"unexplained": 1040}),
+    ],
+)
+def test_each_second_of_delay_has_one_cause(known: dict, expected: dict) -> None:
+    """For 30 minutes, the requests take three times as long, which makes 1,440 s."""
+    lost_s = measure(range(180, 210), 3, known)["request_s"].drop("traffic")
+    assert lost_s.to_dict() == pytest.approx(expected)
+
+
+def test_added_failures_belong_to_the_cause_of_the_delay() -> None:
+    errors = measure(range(180, 210), 3, {"cause": "cpu_limit", "request_s": 1440.0}, failed=100)["errors"]
+    assert errors.drop("traffic").to_dict() == pytest.approx({"cpu_limit": 30 * 200}, rel=0.01)

@@ -1,0 +1,105 @@
+"""A culprit takes 1 core from minute 5 to 12, gets a limit of 500m at minute 20, and is busy again from minute 30."""
+
+from datetime import timedelta
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pytest
+from msgspec.structs import replace
+
+from colocation_advisor.report.problems import outline_problems
+from diagnosis.findings.ranking import Evidence, shorten_names
+from diagnosis.harm.course import Course
+from diagnosis.problems.grouping import add_problems, list_problems
+from diagnosis.proofs.selection import FixTests
+from featurestore.loss.traffic import Measurements
+from featurestore.records.finding_parts import Action, ActionKind, FindingState, Harm, Severity
+from featurestore.records.findings import Dependency, Findings
+from featurestore.records.hourly_loss import HOURLY_LOSS
+from featurestore.records.incidents import HarmKind, Incident, IncidentConsumer, IncidentVictim, SharedResource
+from featurestore.records.proofs import ChangeKind, KnownChange
+from jobs.history.assessment import AssessmentOptions, assess
+from pipeline.records import Period
+from tests.support.assessments import NO_API, list_incident_findings
+from tests.support.history import BEGIN
+from tests.support.plan_clusters import HOG, WEB
+from tests.support.sample_incidents import build_kill
+
+MINUTE = timedelta(minutes=1)
+FRONT = "shop/deployment/front"
+BURST = build_kill(
+    resource=SharedResource.CPU,
+    start=BEGIN + 5 * MINUTE,
+    end=BEGIN + 12 * MINUTE,
+    last_seen=BEGIN + 12 * MINUTE,
+    culprits=[IncidentConsumer(HOG, 1.0, 0.0, 1.0, 0.1)],
+    victims=[IncidentVictim(workload=WEB, harm=[HarmKind.LATENCY], latency_s=(0.04, 0.1), slow_requests=4200)],
+)
+
+
+def record(minutes: int, web_ms: float, front_ms: float = 40) -> pa.Table:
+    """Both services take 40 ms, 100 ms in the first burst, and the given time in the second."""
+    minute = np.arange(minutes)
+    bursts = [(minute >= 5) & (minute < 12), minute >= 30]
+    common = {"time": [BEGIN + each * MINUTE for each in minute], "seconds": 60.0, "cpu_request_cores": 0.1}
+    usage = {"cpu_cores": np.select(bursts, [1.0, 0.5]), "cpu_limit_cores": np.where(minute >= 20, 0.5, np.nan)}
+    pods = [pd.DataFrame(common | usage | {"workload": HOG, "pod": HOG, "node": "n1"})]
+    for name, node, latency_ms in ((WEB, "n1", web_ms), (FRONT, "n2", front_ms)):
+        traffic = {"requests": 600.0, "latency_sum_s": 0.6 * np.select(bursts, [100, latency_ms], 40)}
+        pods.append(pd.DataFrame(common | traffic | {"workload": name, "pod": name, "node": node, "cpu_cores": 0.1}))
+    return pa.Table.from_pandas(pd.concat(pods), preserve_index=False)
+
+
+def assess_until(minutes: int, web_ms: float, previous: Findings | None = None, *later: Incident) -> Findings:
+    evidence = Evidence(incidents=[BURST, *later], period=Period(BEGIN, BEGIN + minutes * MINUTE))
+    return assess(evidence, record(minutes, web_ms), AssessmentOptions(read_state=NO_API, previous=previous))
+
+
+@pytest.mark.parametrize(
+    ("minutes", "web_ms", "state"),
+    [(32, 45, "changed"), (35, 45, "fixed"), (35, 85, "partly_fixed"), (35, 98, "active")],
+)
+def test_a_proof_needs_enough_of_the_load_and_at_most_a_third_of_the_delay(minutes, web_ms, state) -> None:
+    [finding] = assess_until(minutes, web_ms).findings
+    assert (finding.state, finding.may_alert) == (state, state != "fixed")
+
+
+@pytest.mark.parametrize(
+    ("slowdown", "is_confirmed", "expected"),
+    [(1.5, True, (FRONT, 0.75)), (0.5, True, (WEB, 0.25)), (1.5, False, (WEB, 0.25))],
+)
+def test_a_confirmed_caller_counts_if_it_inherited_most_of_its_delay(slowdown, is_confirmed, expected) -> None:
+    [finding] = list_incident_findings([BURST])
+    link = {"origin_id": finding.id, "linked_id": finding.id, "is_confirmed": is_confirmed}
+    caller = Dependency(victim=FRONT, path=[FRONT, WEB], harm=Harm(slowdown=slowdown), **link)
+    findings = Findings(findings=[finding], other_causes=[caller])
+    courses = {finding.id: Course(occurrences=[BURST])}
+    tests = FixTests(findings, courses, HOURLY_LOSS.empty_table(), [BURST], Measurements(record(35, 55, 85)))
+    test = tests.build(finding)
+    change = KnownChange(kind=ChangeKind.SETTINGS, at=BEGIN + 20 * MINUTE)
+    relief = test.run(change, test.measure_before(None, change.at), has_moved=False, earlier=None).reliefs[0]
+    assert (relief.before.workload, relief.remaining) == pytest.approx(expected)
+
+
+def test_the_promise_and_the_result_outlive_a_change_that_has_left_most_of_the_harm() -> None:
+    before = assess_until(15, 85)
+    title = "Set a CPU limit of 500m."
+    ids = [before.findings[0].id]
+    advice = Action(kind=ActionKind.RESTRAIN, title=title, reason="", victims=[WEB], finding_ids=ids, gain_share=0.5)
+    changed = assess_until(32, 85, replace(before, plan=[advice]))
+    again = replace(BURST, start=BEGIN + 30 * MINUTE, end=None, last_seen=BEGIN + 36 * MINUTE)
+    failed = assess_until(36, 85, changed, again)
+    assert failed.findings[0].state == "partly_fixed"
+    [card] = outline_problems(failed, shorten_names(failed), list_problems(failed, failed.findings))
+    assert 'Promised: 50 % less harm, for "Set a CPU limit of 500m".' in card.status
+    assert "25 % less delay; shop/web took 100 → 85 ms" in card.status
+
+
+@pytest.mark.parametrize(("request_s", "state"), [(90, "active"), (110, "changed")])
+def test_a_problem_is_changed_only_if_most_of_its_harm_is(request_s, state) -> None:
+    [pair] = list_incident_findings([BURST])
+    changed = replace(pair, state=FindingState.CHANGED, severity=Severity.CRITICAL, harm=Harm(request_s=request_s))
+    untouched = replace(pair, victim=FRONT, harm=Harm(request_s=100))
+    [problem] = add_problems(Findings(findings=[changed, untouched])).problems
+    assert (problem.findings[0], problem.state) == (changed.id, state)
