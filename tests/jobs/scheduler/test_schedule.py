@@ -4,6 +4,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 
@@ -67,6 +68,15 @@ def test_job_outcomes_are_counted(run: Run, path: Path) -> None:
     assert jobs["good"].last_success > 0
     assert jobs["bad"].last_success == 0
     assert not any(job.running for job in jobs.values())
+
+
+def test_a_request_starts_a_job_early_and_once(run: Run, path: Path, tmp_path: Path) -> None:
+    request = tmp_path / "request"
+    run(_job("collect", "exit", "0", every=0.2), replace(_job("learn", "exit", "0", every=3600), request=request))
+    wait_until(lambda: _status(path).jobs["learn"].runs)
+    request.touch()
+    wait_until(lambda: _status(path).jobs["learn"].runs == {"ok": 2})
+    assert not request.exists()
 
 
 @pytest.mark.slow
