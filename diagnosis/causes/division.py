@@ -42,7 +42,7 @@ _OWN_CAUSES: Final = (Cause.CPU_LIMIT, Cause.ROLLOUT)
 
 @dataclass(slots=True)
 class Estimate:
-    """What incidents, a fit or the comparison of revisions say about one cause.
+    """The estimate of one cause from incidents, a fit or the comparison of revisions.
 
     Attributes:
         names: Its columns of `HOURLY_LOSS`.

@@ -440,7 +440,7 @@ def _list_service_slowdowns(
     throttled = workloads.dropna(subset="cpu_limit_slowdown").set_index("workload")["cpu_limit_slowdown"]
     slowdowns = {Subject(Cause.CPU_LIMIT, str(name)): float(size) for name, size in throttled.items()}
     for subject in {*periods, *slowdowns}:
-        # The load of a metrics server cannot be told apart from the advisor's own queries.
+        # The load of a metrics server cannot be distinguished from the advisor's own queries.
         is_ours = is_metrics_server(subject.victim, latency_metrics.get(subject.victim, ""))
         if not (subject.cause is Cause.OWN_LOAD and is_ours):
             record = RECORDS[subject.cause]

@@ -118,13 +118,13 @@ _TOO_SMALL: Final = "Its harm is too small to need a fix."
 
 #: Each column gets its value from the first rule that applies and has one.
 RULES: Final = (
-    # How much it matters. These read only the finding and its rating, so they also apply to another period.
+    # The severity and the listing. These read only the finding and its rating, so they also apply to another period.
     Rule(lambda c: c.finding.has_consent and not c.finding.harm.is_disruptive, severity=Severity.INFO),
     Rule(lambda c: c.rating.level is Severity.CRITICAL, severity=Severity.CRITICAL, is_listed=True),
     Rule(lambda c: c.rating.level is Severity.WARNING, severity=Severity.WARNING, is_listed=True),
     Rule(lambda c: c.rating.level is Severity.INFO or c.stays_listed or c.finding.disruptions, is_listed=True),
     Rule(lambda c: True, severity=Severity.INFO, is_listed=False),
-    # What needs no action or no alert, whatever its state.
+    # The findings that need no action or no alert, whatever their state.
     Rule(lambda c: c.finding.has_consent, needs_action=False, may_alert=False, obstacle=_CONSENT),
     Rule(lambda c: c.obstacle and c.is_unprotected and not c.course.is_forgotten, needs_action=True),
     Rule(lambda c: c.obstacle, needs_action=False),

@@ -298,7 +298,7 @@ def measure_delays(findings: Iterable[Finding], loss: pa.Table) -> Iterator[tupl
 
 
 class Rating(NamedTuple):
-    """How much a finding's group has harmed its victim.
+    """The harm that a finding's group has done to its victim.
 
     Attributes:
         impact: The delay in the worst hour, if it was measured.

@@ -191,8 +191,8 @@ def merge_changes(
     A change needs some windows before it, so the first ones replace nothing unless the history `has_gap` there.
     """
     since = first if has_gap else first + 2 * _ABSENCE
-    kept = [change for change in stored if change.at < since or not _is_in_windows(change)]
-    return kept + [change for change in in_windows if change.at >= since or change not in kept]
+    older = [change for change in stored if change.at < since or not _is_in_windows(change)]
+    return older + [change for change in in_windows if change.at >= since or change not in older]
 
 
 def _is_in_windows(change: KnownChange) -> bool:
@@ -243,8 +243,8 @@ def read_sizes(
         for change in sorted(changes, key=lambda each: each.at, reverse=True):
             if change.target == workload:
                 values |= {setting: old for setting, (old, _) in change.values.items()}
-        known = values.keys() & _RESOURCES.get(finding.kind, {})
-        sizes |= {f"{role}_{setting}": float(values[setting]) for setting in known}
+        relevant = values.keys() & _RESOURCES.get(finding.kind, {})
+        sizes |= {f"{role}_{setting}": float(values[setting]) for setting in relevant}
     return sizes
 
 

@@ -25,7 +25,7 @@ from featurestore.records.incidents import Incident
 from featurestore.records.memory import Memory
 from featurestore.records.proofs import ChangeKind, FixVerdict, KnownChange, Promise, Proof
 
-#: So many of the newest deliberate changes are tested. Of the others, those that follow the last harm and the newest.
+#: The most changes that are tested: of the newest deliberate ones, and of the others that follow the last harm.
 _MAX_ATTEMPTS: Final = 3
 _SEPARATIONS: Final = (ActionKind.SEPARATE, ActionKind.DEDICATE_NODES, ActionKind.BATCH_POOL, ActionKind.DRAIN_NODE)
 #: The kinds of actions of which a change may be the result. Settings may be that of any other kind.
@@ -116,10 +116,10 @@ class Prover:
         finding = test.finding
         earlier = self.memory.proofs.get(finding.id)
         first_seen = test.course.first_seen
-        known = select_changes(finding, self.memory.changes, first_seen - HOUR) if first_seen else []
+        changes = select_changes(finding, self.memory.changes, first_seen - HOUR) if first_seen else []
         attempts = []
-        for change in self._list_candidates(test, known, earlier):
-            proof = self._test(test, change, known, earlier)
+        for change in self._list_candidates(test, changes, earlier):
+            proof = self._test(test, change, changes, earlier)
             if proof and proof.verdict is FixVerdict.FIXED:
                 return proof
             if proof:
@@ -127,7 +127,7 @@ class Prover:
         return max(attempts, key=lambda proof: (proof.change.is_deliberate, proof.change.at), default=None)
 
     def _list_candidates(
-        self, test: FixTest, known: Sequence[KnownChange], earlier: Proof | None
+        self, test: FixTest, changes: Sequence[KnownChange], earlier: Proof | None
     ) -> list[KnownChange]:
         finding = test.finding
         last_harm = test.course.last_seen and test.course.last_seen - ROLLOUT
@@ -137,10 +137,10 @@ class Prover:
         if remedy and remedy.kind is ChangeKind.REMOVAL:  # The API does not say when an object was deleted.
             remedy = replace(remedy, at=test.find_end_of_culprit() or test.course.last_seen or remedy.at)
         if remedy:
-            known = _add_remedy(known, remedy, last_harm, earlier)
-        deliberate = [each for each in known if each.is_deliberate][-_MAX_ATTEMPTS:]
+            changes = _add_remedy(changes, remedy, last_harm, earlier)
+        deliberate = [each for each in changes if each.is_deliberate][-_MAX_ATTEMPTS:]
         is_worth_testing = finding.id not in self.unfelt or finding.before or earlier
-        others = [each for each in known if is_worth_testing and not each.is_deliberate]
+        others = [each for each in changes if is_worth_testing and not each.is_deliberate]
         latest = [each for each in others if each.kind is not ChangeKind.REVISION][-1:]
         since_end = [each for each in others if last_harm is None or each.at >= last_harm][:_MAX_ATTEMPTS]
         others = since_end + [each for each in latest if each not in since_end]
@@ -162,7 +162,7 @@ class Prover:
         return remedy is not None or was_tested or not self.has_api
 
     def _test(
-        self, test: FixTest, change: KnownChange, known: Sequence[KnownChange], earlier: Proof | None
+        self, test: FixTest, change: KnownChange, changes: Sequence[KnownChange], earlier: Proof | None
     ) -> Proof | None:
         """Test a change. Return None if it preceded the harm, or was no attempt to fix it and has not ended it."""
         finding = test.finding
@@ -182,7 +182,7 @@ class Prover:
         before = same.before if same else None
         if before is None:
             # The harm is that under the last settings that had any.
-            starts = [each.at for each in reversed(known) if each.is_deliberate and each.at < change.at]
+            starts = [each.at for each in reversed(changes) if each.is_deliberate and each.at < change.at]
             references = (test.measure_before(since, change.at) for since in (*starts[:_MAX_ATTEMPTS], None))
             before = next(filter(None, references), None)
         if before is None and not same and course.first_seen and course.first_seen > change.at + ROLLOUT:
@@ -192,7 +192,7 @@ class Prover:
         may_be_luck = not (change.is_remedy or (is_attempt and finding.subject.aggressor))
         if may_be_luck and (before is None or before.has_ended) and not same:
             return None
-        has_moved = any(each.kind is ChangeKind.MOVE and each.at >= change.at - ROLLOUT for each in known)
+        has_moved = any(each.kind is ChangeKind.MOVE and each.at >= change.at - ROLLOUT for each in changes)
         proof = test.run(change, before, has_moved=has_moved, earlier=same)
         # A cluster makes the other changes all the time, so some of them precede a calm by chance.
         if proof.verdict is FixVerdict.FIXED:

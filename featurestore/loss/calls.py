@@ -51,7 +51,7 @@ class Call(NamedTuple):
 
 
 class CallGraph:
-    """Who calls whom, given rows of `pipeline.schemas.CALLS`. A call is confirmed if any of its rows is."""
+    """The callers and callees in some rows of `pipeline.schemas.CALLS`. A call is confirmed if any of its rows is."""
 
     def __init__(self, calls: pa.Table) -> None:
         calls = calls.combine_chunks()

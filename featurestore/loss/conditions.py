@@ -45,7 +45,7 @@ class NodeDifference(NamedTuple):
 
 
 class Conditions:
-    """What a workload's pods did and met. Each mean weighs a pod by its requests, or else by its CPU time."""
+    """The conditions of a workload's pods. Each mean weighs a pod by its requests, or else by its CPU time."""
 
     def __init__(self, traffic: Traffic) -> None:
         self._traffic = traffic
@@ -135,8 +135,8 @@ class Conditions:
 
     def estimate_limit_delay(self) -> Floats:
         """Return the seconds that added throttling cost a request, without a queue."""
-        held = self._average(_THROTTLED_S * self._throttled / (1 - np.minimum(self._throttled, _FULL)))
-        return np.maximum(held.value - held.usual, 0.0)
+        pause = self._average(_THROTTLED_S * self._throttled / (1 - np.minimum(self._throttled, _FULL)))
+        return np.maximum(pause.value - pause.usual, 0.0)
 
     @cached_property
     def added_wait_s(self) -> Floats:

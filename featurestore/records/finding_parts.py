@@ -150,7 +150,7 @@ class Suspect(msgspec.Struct, frozen=True):
 
 
 class StepKind(StrEnum):
-    """What a request spends some of its time on."""
+    """A part of the time of a request."""
 
     #: Everything but the calls that were timed.
     ITSELF = "itself"

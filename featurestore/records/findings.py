@@ -117,7 +117,7 @@ MEASURED_CAUSES: Final = (Cause.UNEXPLAINED, Cause.CROWDING, Cause.CPU_LIMIT, Ca
 
 
 class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
-    """What all causes have: their evidence, and the status that `diagnosis.findings.status` derives from it.
+    """The fields of all causes: their evidence, and the status that `diagnosis.findings.status` derives from it.
 
     Attributes:
         id: The ID of its `subject`.

@@ -26,7 +26,7 @@ class LoadCurve(NamedTuple):
 
 
 class TermChoice(msgspec.Struct, frozen=True):
-    """What the forecast has decided about the webhook's terms in such a cluster.
+    """The forecast's choice of the webhook's terms in such a cluster.
 
     Attributes:
         avoided_culprits: A slowdown that follows the load gets terms only if its culprit is listed here.

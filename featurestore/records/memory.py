@@ -1,4 +1,4 @@
-"""What one assessment must remember for the next. The service stores each part in a table of its own.
+"""The state that one assessment leaves for the next. The service stores each part in a table of its own.
 
 A report can be made again from the history, and a new version may be unable to read an old one. The memory cannot be
 made again: the windows of a fix expire, and the API shows only the present.

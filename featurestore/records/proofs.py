@@ -21,7 +21,7 @@ ROLE_NAMES: Final = {"victim": "victim", "aggressor": "culprit"}
 
 
 class ChangeKind(StrEnum):
-    """What has changed."""
+    """The kind of a change."""
 
     #: A request, a limit, or a number of threads or parallel pods.
     SETTINGS = auto()
@@ -65,7 +65,7 @@ class KnownChange(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FixVerdict(StrEnum):
-    """What a change has done against a finding."""
+    """The result of testing a change against a finding."""
 
     FIXED = "fixed"
     PARTLY_FIXED = "partly_fixed"

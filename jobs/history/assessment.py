@@ -142,7 +142,6 @@ def assess(evidence: Evidence, windows: pa.Table, options: AssessmentOptions) ->
     if is_selected := options.is_reported:
         origins = list_origins(evidence.loss, is_selected)
         options = dataclasses.replace(options, is_reported=lambda name: name in origins or is_selected(name))
-    # Who harmed whom, and how much.
     findings = build_findings(evidence, options.is_reported, baseline.all_causes if baseline else ())
     return complete_findings(findings, evidence, windows, dataclasses.replace(options, baseline=baseline))
 
@@ -155,7 +154,7 @@ def complete_findings(
     memory = options.memory or Memory.of(earlier)
     loss = select_loss(evidence.loss, evidence.period or _ALL_TIME)
 
-    # Under which circumstances.
+    # Measure the circumstances.
     claims = list_claims(evidence.incidents, _ALL_TIME)
     history = read_history(findings, mark_windows(windows, claims), options.memory_peaks)
     excess = _find_excess(history, evidence.period, options)
@@ -164,11 +163,11 @@ def complete_findings(
     measured = earlier if options.keeps_measurements else None
     findings = add_measurements(findings, history, options.functions, nodes, measured)
 
-    # Which findings belong together.
+    # Link the findings that have one cause.
     unfelt = {name for name, rating in rate_harm(findings.all_causes, loss).items() if rating.level is None}
     findings = add_callers_cost(join_findings(link_dependencies(findings, unfelt), evidence.incidents, unfelt))
 
-    # What has changed, and whether that has fixed them.
+    # Find the changes, and test them.
     state = build_state(findings, cluster, history.memory_peaks)
     courses = read_courses(findings.all_causes, evidence.loss, evidence.incidents, evidence.period)
     tests = FixTests(findings, courses, evidence.loss, evidence.incidents, history.measurements)
@@ -179,7 +178,7 @@ def complete_findings(
     if options.alerting is None:
         findings = tests.add_references(findings)
 
-    # Their status.
+    # Decide the status.
     cases = _list_cases(findings, courses, state, history, evidence, memory, options)
     findings = add_problems(rank_findings(add_status(findings, cases)))
     if options.baseline:
@@ -187,7 +186,7 @@ def complete_findings(
             findings, baseline=baseline_check.compare_scans(options.baseline, findings, tests, history)
         )
 
-    # Who is alerted.
+    # Apply the acceptances, and update the alerts.
     if cluster:
         read_annotation = partial(_read_accepted, cluster)
         findings = acceptance.add_acceptances(
@@ -203,7 +202,7 @@ def complete_findings(
         )
     options.save_states(replace(findings, chosen_fixes=memory.chosen_fixes))
 
-    # What to do.
+    # Make the plan.
     findings = _plan_services(findings, evidence, history, cluster, memory, options)
     if options.for_webhook:
         findings = replace(findings, term_choice=_choose_terms(findings, evidence, history, cluster, options))
@@ -272,15 +271,15 @@ def _update_changes(memory: Memory, state: PlanState, history: History, last_rea
     has_gap = last_read is None or last_read <= first + changes.ROLLOUT
     in_windows, last_values = changes.find_changes(history.measurements, involved, memory.settings if has_gap else {})
     in_windows = [change for change in in_windows if not known_changes.contradicts(state, change)]
-    known = changes.merge_changes(memory.changes, in_windows, first, has_gap=has_gap)
+    merged = changes.merge_changes(memory.changes, in_windows, first, has_gap=has_gap)
     settings = {}
     for workload in sorted(involved):
         old = memory.settings.get(workload, {})
         new = last_values.get(workload, {}) | known_changes.read_settings_of(state, workload)
-        known += known_changes.list_edits(state, workload, old, new, last_read)
+        merged += known_changes.list_edits(state, workload, old, new, last_read)
         settings[workload] = old | new
-    known = sorted((each for each in known if each.at > history.end - RETENTION), key=lambda each: each.at)
-    return replace(memory, changes=known, settings=settings)
+    merged = sorted((each for each in merged if each.at > history.end - RETENTION), key=lambda each: each.at)
+    return replace(memory, changes=merged, settings=settings)
 
 
 def _list_cases(
@@ -297,10 +296,10 @@ def _list_cases(
     period = evidence.period or _ALL_TIME
     ratings = rate_harm(causes, select_loss(evidence.loss, period))
     linked = {name for alert in memory.alerts for name in alert.linked}
-    known = linked | {finding.id for finding in (options.baseline or Findings()).all_causes}
+    listed = linked | {finding.id for finding in (options.baseline or Findings()).all_causes}
     if evidence.period:
         unfelt = [each for each in causes if ratings[each.id].level is None]
-        known |= list_felt(unfelt, select_loss(evidence.loss, Period(period.until - _REMEMBERED, period.until)))
+        listed |= list_felt(unfelt, select_loss(evidence.loss, Period(period.until - _REMEMBERED, period.until)))
     previous = {finding.id: finding for finding in (options.previous or Findings()).all_causes}
     earlier = previous or {finding.id: finding for finding in (options.baseline or Findings()).all_causes}
     reasons = {
@@ -313,7 +312,7 @@ def _list_cases(
             finding=finding,
             course=courses[finding.id],
             rating=ratings[finding.id],
-            is_known=finding.id in known,
+            is_known=finding.id in listed,
             obstacle=obstacle,
             is_unprotected=bool(obstacle and list_unprotected(state, [finding])),
             was_silent=has_been_silent(previous.get(finding.id), courses[finding.id]),
