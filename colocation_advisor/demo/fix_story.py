@@ -12,7 +12,9 @@ import pandas as pd
 from colocation_advisor.demo.service_scan import ServiceRecording, load_service_recording
 
 DIRECTORY: Final = Path(__file__).parent / "fix_recording"
-BURSTS_NOTE: Final = "The two scans give different latencies before the fix: the first saw only one CPU burst."
+BURSTS_NOTE: Final = (
+    "The latency before the fix differs from part 1, which had only one of the bursts of batch/archiver."
+)
 #: The recorder left this much quiet time before each burst.
 _PAUSE_S: Final = 35
 

@@ -55,14 +55,16 @@ def print_harm(findings: Findings, *, verbose: bool) -> None:
     if verbose:
         _write(render_summary(findings))
     else:
-        _print_problems("A scan finds", findings)
-        print_line("The last part shows whether these fixes worked.")
+        _print_problems("The scanned history has", findings)
+        print_line("An arrow leads from the usual to the worst mean latency. Part 11 shows whether the fixes worked.")
 
 
 def print_release(outlooks: Sequence[Outlook]) -> None:
     """Print the verdict on the example release, and its reasons."""
     lines = [outline_release(outlooks, []).headline, *(outlook.reason for outlook in outlooks)]
-    _print_part("2. Is this release safe? (generated, for the cluster of part 1)", map(build_shortener(lines), lines))
+    _print_part(
+        "2. Is this release safe? (generated input, for the cluster of part 1)", map(build_shortener(lines), lines)
+    )
 
 
 def print_slow_service(findings: Findings) -> None:
@@ -73,6 +75,7 @@ def print_slow_service(findings: Findings) -> None:
     print_line()
     print_line("10. Why was my service slow? (recorded)")
     _write(render_outline(Outline(findings.breakdown.summary, [Section("", tables)])).rstrip())
+    print_line("The last row is the time that calls spent on the network or in the queue of shop/api.")
 
 
 def print_fixes(story: FixStory, findings: Findings, html: Path | None) -> None:
@@ -83,12 +86,12 @@ def print_fixes(story: FixStory, findings: Findings, html: Path | None) -> None:
     for command in story.commands:
         _write("  " + re.sub(r'--context "[^"]*"', "...", command))
     print_line()
-    _print_problems("A second scan finds", findings)
+    _print_problems("The history of a second scan has", findings)
     print_line(BURSTS_NOTE)
     remaining = story.measure_remaining_slowdowns()
     slowdowns = [f"{_percent(value)} for platform/{name}" for name, value in remaining.items()]
     print_line(
-        f"Without the advisor, we then measured {story.count_restarts('shop')} kills, and a slowdown of"
+        f"After the fixes, our independent measurement showed {story.count_restarts('shop')} kills, and a slowdown of"
         f" {' and '.join(slowdowns)}."
     )
     print_line("Add --html FILE for a report with plots." if html is None else f"Report with plots: {html}")
@@ -104,7 +107,7 @@ def print_introduction(recording: Recording) -> None:
     """Say which recording of functions the demo is about to analyse."""
     print_line()
     print_line(
-        f"3. Which functions slow each other down? (recorded: {len(recording.activations):,} runs of"
+        f"3. Which functions slow each other down? (some pairs; recorded: {len(recording.activations):,} runs of"
         f" {len(recording.manifest['functions'])} OpenWhisk functions)"
     )
 
@@ -188,10 +191,18 @@ def print_profiles(result: DemoResult) -> None:
 
 def print_examples(served: Snapshot | None = None) -> None:
     """Run the planners for hardware, hosts, disks and regions on the example inputs, and print their results."""
-    _print_part("6. Hardware intents: the clusters that fit an application (generated)", _describe_intents(served))
-    _print_part("7. Host constraints of a stream job's pods, called PEs (generated)", _describe_hosts())
-    _print_part("8. Disk affinity: a drive for each volume (generated)", _describe_disks())
-    _print_part("9. Consistent region: a checkpoint, a failure and a rollback (generated)", _describe_region())
+    _print_part(
+        "6. Hardware intents: the clusters that fit an application (generated input)", _describe_intents(served)
+    )
+    _print_part(
+        "7. Host constraints for the processing elements (PEs), or pods, of a stream job (generated input)",
+        _describe_hosts(),
+    )
+    _print_part("8. Disk affinity: a drive for each volume (generated input)", _describe_disks())
+    _print_part(
+        "9. Consistent region: pods that save their state together, fail and roll back (generated input)",
+        _describe_region(),
+    )
 
 
 def _describe_intents(served: Snapshot | None) -> Iterator[str]:
@@ -200,7 +211,7 @@ def _describe_intents(served: Snapshot | None) -> Iterator[str]:
         for cluster in scores:
             granted = [str(requirement) for _, requirement in placement.granted_requirements(cluster)[app]]
             extras = f"with its optional {', '.join(granted)}" if granted else "without its optional hardware"
-            yield f"{app} fits on {cluster}, {extras}"
+            yield f"The application {app} fits on the cluster {cluster}, {extras}"
 
 
 def _describe_hosts() -> Iterator[str]:

@@ -166,7 +166,8 @@ def _find_fallback(action: Action, worst: Finding, plan: Sequence[Action]) -> Ac
 
 def _describe_remedy(finding: Finding, action: Action | None, *, has_planned_problem: bool) -> Item:
     if action and action.changes:
-        return Item("Fix", action.title)
+        earlier = f" It follows step {join_names(list(map(str, action.requires)), 3)}." if action.requires else ""
+        return Item("Fix", action.title + earlier)
     if action:
         return Item("Advice", action.title)
     if finding.receipt:

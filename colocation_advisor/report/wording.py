@@ -183,7 +183,7 @@ def describe_throttled_waiting(findings: Findings, names: Names) -> str:
         return ""
     worst = sorted(throttled, key=lambda victim: -throttled[victim])
     total = format_lost(sum(throttled.values()) * findings.days)
-    return f"The pods of {join_workloads(worst, names, 2)} waited up to {total} because of their own CPU limits."
+    return f"In total, their own CPU limits paused the pods of {join_workloads(worst, names, 2)} for up to {total}."
 
 
 def _describe_lost_time(lost: LostTime, measure: str, days: float) -> str:
@@ -287,7 +287,7 @@ def describe_coverage(coverage: Coverage) -> str:
     services = count_noun(coverage.services, "service")
     text = f"Latency was checked for {coverage.assessed_services:,} of {services}"
     if coverage.request_share is not None:
-        text += f", with {format_share(coverage.request_share)} of the measured requests"
+        text += f", which serve {format_share(coverage.request_share)} of the requests that have a metric"
     return f"{text}. {coverage.next_step}".strip()
 
 

@@ -85,7 +85,10 @@ def _list_steps(
     count = sum(name not in history.candidates for name in unmeasured)
     if history.unmatched_families:
         yield count, f"Give the series of {history.unmatched_families[0]} the labels namespace and pod."
-    yield count, f"Let Prometheus scrape a histogram of request latency from {count_noun(count, 'more service')}."
+    yield (
+        count,
+        f"Let Prometheus scrape a histogram of request latency from {count_noun(count, 'service')} without one.",
+    )
 
 
 def _check_length(con: DuckDBPyConnection, history: ScanHistory, services: set[str]) -> list[str]:

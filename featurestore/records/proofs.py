@@ -12,7 +12,7 @@ import msgspec
 
 from featurestore.records.verdicts import PRESSURES, Signal
 from featurestore.schemas import WINDOW_MIN_EFFECT
-from pipeline.formats import format_change, format_duration_change, format_share
+from pipeline.formats import format_change, format_duration, format_share
 
 #: A request or limit in cores or bytes, where 0 means none, a number of replicas, or the text of another setting.
 Value = float | str
@@ -155,11 +155,11 @@ class Relief(msgspec.Struct, frozen=True):
         return self.after.share / self.before.share if self.after.share and self.before.share else 1.0
 
     def describe(self) -> str:
-        """Return a clause without its subject: "took 100 → 85 ms"."""
+        """Return a clause without its subject: "took 100 ms before the change and 85 ms after it"."""
         before = self.before.value
         after = self.after.value
         if self.before.signal is Signal.LATENCY:
-            return f"took {format_duration_change(before, after)}"
+            return f"took {format_duration(before)} before the change and {format_duration(after)} after it"
         shares = f"{format_share(before)} → {format_share(after)}"
         if self.before.signal in PRESSURES:
             return f"waited for {shares} of the time"

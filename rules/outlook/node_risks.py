@@ -208,9 +208,9 @@ class NodeRisks:
 
         for workload, nodes in by_workload.items():
             worst = nodes[0]
-            text = f"At its peak, {names[worst]} has {format_bytes(max(room[worst], 0))} of memory left"
+            text = f"At its peak usage, {names[worst]} has {format_bytes(max(room[worst], 0))} of memory left"
             if self.needs[worst]:
-                text += f" for new pods that need {format_bytes(counts[worst] * self.needs[worst])}"
+                text += f", and the new pods there need {format_bytes(counts[worst] * self.needs[worst])} in all"
             if workload:
                 text += f"; {workload} uses {format_bytes(excess[names[worst]][workload])} more than it requests"
             action = self._findings.risk_actions.get(workload)

@@ -1,4 +1,4 @@
-"""Small stories, collected from a fake Prometheus, in which states, proofs and alerts once contradicted each other."""
+"""Small stories from a fake Prometheus, in which states, proofs and alerts once contradicted each other."""
 
 import json
 import tarfile

@@ -670,7 +670,7 @@ class _Proposal:
         ranking = self._ranking
         sentences = []
         growth = ranking.count_net_cores(layout) / self._nodes.capacity
-        cpus = f"{format_share(growth)} more CPUs" if growth > 0 else "No more CPUs"
+        cpus = f"{format_share(growth)} more CPUs" if growth > 0 else "No extra CPUs"
         if ranking.today.nodes - layout.nodes:
             sentences.append(f"{cpus} once the old node group has shrunk.")
         elif growth > 0:
@@ -679,7 +679,7 @@ class _Proposal:
         if moved := [name for name in ranking.candidates if name in layout.members - in_pool_today]:
             loss = max(ranking.predict_throughput_loss(layout, layout.members), 0.0)
             sentences.append(
-                f"Batch work loses {format_share(loss)} of its throughput: {self._list_losses(layout, moved)}."
+                f"Batch work loses {format_share(loss)} of its total throughput: {self._list_losses(layout, moved)}."
             )
         return " ".join(sentences)
 

@@ -545,7 +545,7 @@ def _add_cost(option: Option, culprit: str, stretch: float) -> Option:
     else:
         cost = f"Its work will take about {factor} times as long."
         if usage and usage.mean_cores * stretch > usage.busy_cores:
-            risks.append("It is busy most of the time, so a backlog can grow.")
+            risks.append("It may then not keep up with its work, so a backlog can grow.")
         if listens(state.next_pod(culprit)["spec"]):
             risks.append("If it answers requests, they become slower.")
     return replace(option, cost=cost, risks=risks, losers=f"{culprit}: takes {factor} times as long")

@@ -77,7 +77,7 @@ def test_output_shows_every_part_in_90_lines(demo_run: DemoRun) -> None:
     assert sources == ["recorded", "generated", *3 * ["recorded"], *4 * ["generated"], *2 * ["recorded"]]
     assert f"Best node:   {result.recommendation.nodes[0].name}" in text
     assert re.search(r"Patch: +avoid the pods of .*shop/transcode", text)
-    assert "fwall fits on edge, with its optional nvidia.com/gpu 1" in text
+    assert "fwall fits on the cluster edge, with its optional nvidia.com/gpu 1" in text
     assert re.search(r"PE 1: .*with PE 0; apart from PE 2", text)
     assert set(re.findall(r"data-web-\d on (ssd-.), logs-web-\d on \1", text)) == {
         "ssd-a",

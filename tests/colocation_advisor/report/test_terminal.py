@@ -83,7 +83,7 @@ def test_summary_names_a_workload_that_mainly_waits_for_its_own_limit() -> None:
     throttled = LostTime(60.0, {}, 60.0, 0.0, {"cpu_limit": 10_800.0})
     crowded = LostTime(9000.0, {}, 9000.0, 0.0, {"cpu_limit": 3600.0})
     waiting = Account(crowded, {"worker": throttled, "web": crowded})
-    assert "worker waited up to 3 h" in render_summary(Findings(waiting=waiting))
+    assert "worker for up to 3 h" in render_summary(Findings(waiting=waiting))
 
 
 def test_the_account_shows_what_a_caller_inherited_and_no_empty_column() -> None:
