@@ -40,10 +40,6 @@ _ENVIRONMENT_CODES: Final = (
 )
 
 
-class RevisionConflictError(ColocationError):
-    """A document was modified by another writer after it was read."""
-
-
 class ControlStore:
     """An SQLite file, which is created and migrated on first use. Instances can be shared between threads.
 
@@ -166,38 +162,23 @@ def _split_statements(script: str) -> Iterator[str]:
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """A stored JSON document. Each update increments its revision."""
+    """A stored JSON document."""
 
     kind: str
     name: str
     body: Any
-    updated: datetime
-    revision: int
 
 
-def put_document(
-    con: sqlite3.Connection, kind: str, name: str, body: object, at: datetime, *, expected: int | None = None
-) -> int:
-    """Create or replace a stored JSON document, such as a stream job, and return its new revision number.
-
-    Raises:
-        RevisionConflictError: If `expected` is set and differs from the stored revision (0 if there is none).
-    """
-    current = get_document(con, kind, name)
-    revision = 0 if current is None else current.revision
-    if expected is not None and expected != revision:
-        raise RevisionConflictError(
-            f"{kind} {name}: modified concurrently (revision {revision}, expected {expected})"
-        )
+def put_document(con: sqlite3.Connection, kind: str, name: str, body: object, at: datetime) -> None:
+    """Create or replace a stored JSON document, such as a stream job."""
     con.execute(
         """
-        INSERT INTO documents (kind, name, body, updated, revision) VALUES (?, ?, ?, ?, ?)
+        INSERT INTO documents (kind, name, body, updated, revision) VALUES (?, ?, ?, ?, 1)
         ON CONFLICT (kind, name) DO UPDATE
-        SET body = excluded.body, updated = excluded.updated, revision = excluded.revision
+        SET body = excluded.body, updated = excluded.updated, revision = revision + 1
         """,
-        [kind, name, json.dumps(body, allow_nan=False), to_microseconds(at), revision + 1],
+        [kind, name, json.dumps(body, allow_nan=False), to_microseconds(at)],
     )
-    return revision + 1
 
 
 def get_document(con: sqlite3.Connection, kind: str, name: str) -> Document | None:
@@ -221,10 +202,8 @@ def to_microseconds(at: datetime) -> int:
 
 
 def _select_documents(con: sqlite3.Connection, where: str, values: list[str]) -> Iterator[Document]:
-    for kind, name, body, updated, revision in con.execute(
-        f"SELECT kind, name, body, updated, revision FROM documents {where}", values
-    ):
-        yield Document(kind, name, json.loads(body), _EPOCH + timedelta(microseconds=updated), revision)
+    for kind, name, body in con.execute(f"SELECT kind, name, body FROM documents {where}", values):
+        yield Document(kind, name, json.loads(body))
 
 
 def get_setting(con: sqlite3.Connection, key: str) -> str | None:

@@ -1,4 +1,4 @@
-"""Tests of the SQLite control store: documents, revisions, concurrency and invalid files."""
+"""Tests of the SQLite control store: documents, concurrency and invalid files."""
 
 import sqlite3
 import threading
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from featurestore.store import control_store, migrations
-from featurestore.store.control_store import ControlStore, Document, RevisionConflictError
+from featurestore.store.control_store import ControlStore, Document
 from pipeline.errors import BadInput, TemporaryError
 from tests.support.full_disk import limit_file_size
 from tests.support.stores import NOON, minutes
@@ -25,24 +25,14 @@ def test_put_get_list_and_delete_documents(store: ControlStore) -> None:
             lambda con, name=name: control_store.put_document(con, "intent", name, {"n": [1, None, "\u00e9"]}, NOON)
         )
     store.write(lambda con: control_store.put_document(con, "pool", "a", [], NOON))
-    assert store.write(lambda con: control_store.put_document(con, "intent", "a", {}, NOON + minutes(1))) == 2
+    store.write(lambda con: control_store.put_document(con, "intent", "a", {}, NOON + minutes(1)))
     assert store.read(lambda con: control_store.list_documents(con, "intent")) == [
-        Document("intent", "a", {}, NOON + minutes(1), 2),
-        Document("intent", "b", {"n": [1, None, "\u00e9"]}, NOON, 1),
+        Document("intent", "a", {}),
+        Document("intent", "b", {"n": [1, None, "\u00e9"]}),
     ]
     assert store.write(lambda con: control_store.delete_document(con, "intent", "a"))
     assert not store.write(lambda con: control_store.delete_document(con, "intent", "a"))
     assert store.read(lambda con: control_store.get_document(con, "intent", "a")) is None
-
-
-def test_stale_revision_raises_conflict(store: ControlStore) -> None:
-    first = store.write(lambda con: control_store.put_document(con, "intent", "a", 1, NOON, expected=0))
-    store.write(lambda con: control_store.put_document(con, "intent", "a", 2, NOON, expected=first))
-    with pytest.raises(RevisionConflictError, match=r"intent a: modified concurrently \(revision 2, expected 1\)"):
-        store.write(lambda con: control_store.put_document(con, "intent", "a", 3, NOON, expected=first))
-    document = store.read(lambda con: control_store.get_document(con, "intent", "a"))
-    assert document is not None
-    assert (document.body, document.revision) == (2, 2)
 
 
 def test_setting_is_overwritten(store: ControlStore) -> None:
@@ -79,7 +69,7 @@ def test_concurrent_writers_lose_no_updates(tmp_path: Path) -> None:
     for thread in threads:
         thread.join()
     document = ControlStore(path).read(lambda con: control_store.get_document(con, "job", "counter"))
-    assert document == Document("job", "counter", 80, NOON, 80)
+    assert document == Document("job", "counter", 80)
 
 
 def test_readers_do_not_wait_for_a_writer(store: ControlStore) -> None:
