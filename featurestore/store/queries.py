@@ -42,25 +42,6 @@ def read_placements(con: DuckDBPyConnection, cluster: str, since: datetime, unti
     )
 
 
-def read_usage(
-    con: DuckDBPyConnection, cluster: str, scope: str, since: datetime, until: datetime, metrics: Sequence[str] = ()
-) -> pa.Table:
-    """Return the resource usage samples of nodes, pods or drives (the `scope`) in [since, until).
-
-    The columns are namespace, name, metric, at and value. If `metrics` is empty, all metrics are returned.
-    See `pipeline.schemas.METRICS` for names and units.
-    """
-    return query_arrow(
-        con,
-        """
-        SELECT namespace, name, metric, "at", value FROM usage
-        WHERE cluster = ? AND scope = ? AND "at" >= ? AND "at" < ? AND (len(?::VARCHAR[]) = 0 OR metric IN ?)
-        ORDER BY "at", namespace, name, metric
-        """,
-        [cluster, scope, since, until, list(metrics), list(metrics)],
-    )
-
-
 def read_nodes(con: DuckDBPyConnection, cluster: str, since: datetime) -> pa.Table:
     """Return the node specifications that were valid at or after `since`. Current ones have a null `valid_to`."""
     return query_arrow(

@@ -244,8 +244,8 @@ def test_last_usage_value_wins(store: Store) -> None:
     assert put(store, "usage", sample | {"value": 2.0}) == IngestResult(duplicates=1)
     others = [{"at": NOON + minutes(5)}, {"metric": "memory_bytes"}, {"name": "n2"}, {"scope": "pod"}]
     assert put(store, "usage", sample | {"value": 3.0}, *(sample | other for other in others)) == IngestResult(rows=5)
-    result = store.read(lambda con: queries.read_usage(con, "east", "node", NOON, NOON + minutes(5), ["cpu_cores"]))
-    assert [(row["name"], row["value"]) for row in result.to_pylist()] == [("n1", 3.0), ("n2", 1.0)]
+    query = """SELECT name, value FROM usage WHERE scope = 'node' AND metric = 'cpu_cores' AND "at" = ? ORDER BY 1"""
+    assert store.read(lambda con: con.execute(query, [NOON]).fetchall()) == [("n1", 3.0), ("n2", 1.0)]
 
 
 def test_rejects_non_finite_usage(store: Store) -> None:
