@@ -203,14 +203,8 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
     )
 
 
-def _read_model_table(
-    con: DuckDBPyConnection,
-    name: str,
-    store_table: str,
-    condition: str = "active",
-    parameters: Mapping[str, object] | None = None,
-) -> pa.Table:
-    """Read one result table, such as the pair estimates, of the models that match a SQL condition.
+def _read_model_table(con: DuckDBPyConnection, name: str, store_table: str) -> pa.Table:
+    """Read one result table, such as the pair estimates, of the active models.
 
     Consistent regions of stream jobs are modelled like functions. They are omitted here, except as the victim of a
     pair.
@@ -222,11 +216,10 @@ def _read_model_table(
         con,
         f"""
         SELECT {columns} FROM {store_table} AS p
-        JOIN (SELECT cluster, model FROM models AS m WHERE {condition}) AS m
+        JOIN (SELECT cluster, model FROM models AS m WHERE active) AS m
             ON m.cluster = p.cluster AND m.model = p.model
         WHERE NOT {is_region} ORDER BY ALL
         """,
-        parameters or {},
     )
 
 
