@@ -158,13 +158,12 @@ SELECT o.cluster, d.mode,
     coalesce(sum(o.harm_weight * o.baseline_harm) FILTER (o.harm IS NOT NULL), 0) AS baseline_harm,
     coalesce(sum(o.harm_weight * (o.baseline_harm - o.harm)), 0) AS avoided_harm
 FROM decision_outcomes AS o JOIN decisions AS d ON d.cluster = o.cluster AND d.decision = o.decision
-WHERE $until::TIMESTAMPTZ IS NULL OR o."at" <= $until
 GROUP BY ALL ORDER BY ALL
 """
 
 
-def summarize_outcomes(con: DuckDBPyConnection, until: datetime | None = None) -> pa.Table:
-    """Summarise the outcomes of the stored decisions, optionally only of those made up to `until`.
+def summarize_outcomes(con: DuckDBPyConnection) -> pa.Table:
+    """Summarise the outcomes of the stored decisions.
 
     Returns:
         One row per cluster, mode and `compliant` (yes, no or unknown), with the number of `pods` and the
@@ -173,7 +172,7 @@ def summarize_outcomes(con: DuckDBPyConnection, until: datetime | None = None) -
         over the `estimated_pods` for which the model estimated the harm. If a decision lists the harm of only every
         n-th node, a pod on one of these nodes counts n times.
     """
-    return query_arrow(con, _SUMMARIZE_OUTCOMES, {"until": until})
+    return query_arrow(con, _SUMMARIZE_OUTCOMES)
 
 
 def update_outcomes(con: DuckDBPyConnection, now: datetime) -> int:

@@ -40,4 +40,3 @@ def test_summary_groups_by_mode_and_compliance(tmp_path: Path) -> None:
         {"cluster": "c1", "mode": "prefer", "compliant": "no", "pods": 1, "latency_ratio": 1.5},
         {"cluster": "c1", "mode": "prefer", "compliant": "yes", "pods": 4, "latency_ratio": 1.0},
     ]
-    assert store.read(lambda con: decisions.summarize_outcomes(con, datetime(2026, 2, 1, tzinfo=UTC))).num_rows == 0
