@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import reduce
 from itertools import permutations
 from operator import or_
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
 
@@ -20,9 +20,6 @@ from featurestore.records.findings import Subject, identify_node_finding
 from featurestore.records.incidents import LASTING, HarmKind, Incident, SharedResource
 from featurestore.records.verdicts import THRESHOLDS, Reason, Verdict
 from pipeline.function_names import is_unidentified
-
-if TYPE_CHECKING:
-    pass
 
 Flags = Mask | np.bool_
 

@@ -97,7 +97,6 @@ def open_history(
     progress: Progress,
     announce: Callable[[str], None] = lambda message: None,
     *,
-    now: datetime | None = None,
     preview: Callable[[ScanHistory], None] | None = None,
 ) -> Iterator[ScanHistory]:
     """Read a cluster's windows from Prometheus, except those that an earlier scan has cached.
@@ -111,7 +110,7 @@ def open_history(
         BadInput: If an option is invalid, Prometheus cannot be found, or the cache cannot be written.
         SourceError: If a query fails. What was read before remains in the cache.
     """
-    now = now or datetime.now(UTC)
+    now = datetime.now(UTC)
     queries = validate_options(options)
     end = min(options.until or now, now - SCRAPE_DELAY)
     since = min(options.until or now, now).timestamp() - round(options.days * 86_400)

@@ -71,11 +71,11 @@ class Slice:
 
 
 @cache
-def digest_code(root: Path = Path(__file__).parents[2], packages: tuple[str, ...] = _ESTIMATOR_PACKAGES) -> str:
+def digest_code(packages: tuple[str, ...] = _ESTIMATOR_PACKAGES) -> str:
     """Return a digest of the source code of some packages."""
     digest = hashlib.blake2b(digest_size=16)
     for package in packages:
-        for path in sorted((root / package).rglob("*.py")):
+        for path in sorted((Path(__file__).parents[2] / package).rglob("*.py")):
             digest.update(path.read_bytes())
     return digest.hexdigest()
 

@@ -33,7 +33,7 @@ def name_kept_file(path: Path, mark: str = _MARK) -> Path:
     return path.with_name(f"{path.name}{mark}{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ}")
 
 
-def keep(path: Path, report: str, *, log: bool = True) -> Path:
+def keep(path: Path, report: str) -> Path:
     """Give a damaged file a second name, so that it survives when it is deleted or replaced, and write the report.
 
     Keeping the same file again changes nothing.
@@ -54,8 +54,7 @@ def keep(path: Path, report: str, *, log: bool = True) -> Path:
         shutil.copyfile(path, kept)
     with suppress(OSError):  # a full disk must not prevent the recovery
         kept.with_name(f"{kept.name}.txt").write_text(f"{report}\n", encoding="utf-8")
-    if log:
-        _log.warning("damaged file", file=str(path), kept_as=str(kept), detail=report)
+    _log.warning("damaged file", file=str(path), kept_as=str(kept), detail=report)
     return kept
 
 

@@ -295,12 +295,12 @@ def build_function_table(
     limits = function_profiles.fit_level_thresholds(measured.share[all_types])
     rows: dict[tuple[str, str], dict[str, object]] = {}
     for (function, node_type), (count, p50, p95) in function_stats.items():
-        rows[function, node_type] = _function_row(function, node_type, "", count, p50, p95)
+        rows[function, node_type] = _function_row(function, node_type, count, p50, p95)
     for row in range(len(measured.function)):
         function = names[int(measured.function[row])]
         code = int(measured.node_type[row])
         node_type = node_types[code] if code >= 0 else ""
-        entry = rows.setdefault((function, node_type), _function_row(function, node_type, "", 0, None, None))
+        entry = rows.setdefault((function, node_type), _function_row(function, node_type, 0, None, None))
         measured_levels = function_profiles.classify_levels(measured.notable_share(row), limits)
         entry |= dict(zip(RESOURCES, measured_levels, strict=True)) | {
             name: _finite_or_none(value) for name, value in zip(AMOUNTS, measured.p50[row], strict=True)
@@ -316,12 +316,12 @@ def build_function_table(
     for declaration in declared.to_pylist():
         entry = rows.setdefault(
             (declaration["function"], declaration["node_type"]),
-            _function_row(declaration["function"], declaration["node_type"], "", 0, None, None),
+            _function_row(declaration["function"], declaration["node_type"], 0, None, None),
         )
         if entry["source"] != "measured":
             entry |= {name: declaration[name] for name in AMOUNTS} | {"source": "declared"}
     for function, named_levels in levels.items():
-        entry = rows.setdefault((function, ""), _function_row(function, "", "", 0, None, None))
+        entry = rows.setdefault((function, ""), _function_row(function, "", 0, None, None))
         if entry["source"] != "measured":
             high = [name for name in RESOURCES if named_levels.get(name) == "high"]
             entry |= {name: named_levels.get(name, "") for name in RESOURCES} | {"source": "declared"}
@@ -378,12 +378,12 @@ def read_profile_table(table: pa.Table, functions: pa.Array, node_types: pa.Arra
 
 
 def _function_row(
-    function: str, node_type: str, source: str, activations: int, p50: float | None, p95: float | None
+    function: str, node_type: str, activations: int, p50: float | None, p95: float | None
 ) -> dict[str, object]:
     return {
         "function": function,
         "node_type": node_type,
-        "source": source,
+        "source": "",
         "dominant": "",
         **dict.fromkeys(RESOURCES, ""),
         **dict.fromkeys(AMOUNTS),
