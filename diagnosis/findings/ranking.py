@@ -58,6 +58,7 @@ from featurestore.verdict_rules import (
     is_one_brief_incident,
     is_one_kill_at_limit,
 )
+from pipeline.formats import join_names
 from pipeline.latency_families import is_metrics_server
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Period
@@ -171,9 +172,7 @@ def build_findings(
     if not evidence.knows_calls and _may_blame_callee(pairs):
         notes.append(NO_CALLS_NOTE)
     if partial := sorted(workloads.loc[workloads["reason"].eq(PARTLY_ASSESSED), "workload"]):
-        listed = ", ".join(partial[:_MAX_NAMES])
-        if len(partial) > _MAX_NAMES:
-            listed += f" and {len(partial) - _MAX_NAMES:,} more"
+        listed = join_names(partial, _MAX_NAMES)
         notes.append(
             f"Only some nodes were fitted for the many replicas of {listed}, so a neighbour on the others is found"
             " only by its incidents. A shorter period covers more nodes."

@@ -16,7 +16,7 @@ from featurestore.records.finding_parts import (
 )
 from featurestore.records.findings import Dependency, Finding, Findings, NoisyNeighbour, Subject
 from featurestore.records.incidents import ResourceKind
-from pipeline.formats import format_cores
+from pipeline.formats import count_noun, format_cores
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Period
 from pipeline.workload_names import FOREIGN_WORKLOAD, WorkloadName
@@ -257,9 +257,7 @@ def join_names(names: Iterable[str]) -> str:
 
 def count_nodes(count: int) -> str:
     """Return "1 node" or "2 nodes"."""
-    if count == 1:
-        return "1 node"
-    return f"{count:,} nodes"
+    return count_noun(count, "node")
 
 
 def describe_step(old: float, new: float) -> str:
