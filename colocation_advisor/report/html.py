@@ -45,7 +45,7 @@ from colocation_advisor.report.timeline import render_problem_timeline
 from diagnosis.findings.node_map import NodeMap
 from diagnosis.findings.pair_plots import PairPlot
 from diagnosis.findings.ranking import shorten_names
-from diagnosis.problems.periods import Span
+from diagnosis.harm.course import Span
 from diagnosis.problems.titles import describe_effect, describe_size
 from featurestore.records.finding_parts import Action, LostTime
 from featurestore.records.findings import Findings, NoisyNeighbour

@@ -10,7 +10,8 @@ import pyarrow as pa
 from colocation_advisor.report.blocks import ProblemCard
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.plots import draw_time_axis
-from diagnosis.problems.periods import Span, list_harm_periods
+from diagnosis.harm.course import Span
+from diagnosis.problems.periods import list_harm_periods
 from diagnosis.problems.titles import name_cause
 from featurestore.records.findings import Findings
 from featurestore.records.problems import Problem

@@ -18,6 +18,7 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from diagnosis.harm.loss_rows import NAMES
 from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import to_floats, to_frame, to_mask, to_micros
 from featurestore.incidents.history.loss import SOURCE as INCIDENTS
@@ -27,14 +28,11 @@ from featurestore.numeric.minutes import MinuteIndex
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import SlowRevision
 from featurestore.records.findings import Subject, identify_row
-from featurestore.records.hourly_loss import SUBJECT
 from featurestore.records.impact import IMPACT
 from featurestore.schemas import USAGE_COLUMNS
 from pipeline.node_timeline import SETTLED_S
 from pipeline.objects.workloads import read_template_hash
 
-#: The columns of `HOURLY_LOSS` that name a cause.
-NAMES: Final = [*SUBJECT, "resource", "origin"]
 _EXITS: Final = ("kills", "evictions", "restarts", "node_losses")
 #: The causes that do not act through the node.
 _OWN_CAUSES: Final = (Cause.CPU_LIMIT, Cause.ROLLOUT)

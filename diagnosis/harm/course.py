@@ -28,6 +28,7 @@ PLANNED_FOR: Final = 3 * DAY
 #: The hours rule a slowdown out if it is this many standard errors above their mean.
 _Z: Final = 3.0
 
+#: The first and the last moment of some harm. They are equal for a single kill.
 Span = tuple[datetime, datetime]
 
 

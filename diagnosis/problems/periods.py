@@ -9,6 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from diagnosis.harm.course import Span
 from diagnosis.harm.loss_rows import index_subjects, select_causes, select_loss
 from featurestore.arrow_conversion import to_floats
 from featurestore.incidents.history import loss as incident_loss
@@ -24,9 +25,6 @@ _MAX_FINDINGS: Final = 5
 _IGNORED_SHARE: Final = 0.05
 #: A pause is left out if it is shorter than this share of the report's period, which limits the number of periods.
 _MIN_PAUSE_SHARE: Final = 0.01
-
-#: The first and the last moment of some harm. They are equal for a single kill.
-Span = tuple[datetime, datetime]
 
 
 def list_harm_periods(findings: Findings, problems: Sequence[Problem], loss: pa.Table) -> dict[str, list[Span]]:

@@ -35,8 +35,8 @@ from diagnosis.findings.acceptance import list_annotation_errors
 from diagnosis.findings.harm import rank_urgency, sum_by_hour
 from diagnosis.findings.node_map import find_worst_incident
 from diagnosis.findings.ranking import shorten_names
+from diagnosis.harm.course import Span
 from diagnosis.harm.loss_rows import select_loss
-from diagnosis.problems.periods import Span
 from diagnosis.problems.published import read_loss
 from featurestore.records.causes import Cause
 from featurestore.records.hourly_loss import HOURLY_LOSS
