@@ -17,6 +17,7 @@ from duckdb import DuckDBPyConnection
 from colocation_advisor.scanner.cache_directory import CLUSTER, LOCK_FILE, STORE_FILE, delete_path
 from colocation_advisor.scanner.connection import ClusterView
 from featurestore.incidents.history.occurrences import select_period
+from featurestore.records.hourly_loss import DAY_S
 from featurestore.records.incidents import Incident
 from featurestore.store import collected_windows, damaged_files, incident_queries, ingest, migrations
 from featurestore.store.database import Store
@@ -41,7 +42,6 @@ CACHE_VERSION: Final = (7, migrations.latest_version())
 _LATE_SAMPLES_S: Final = 300
 #: At most this many timers are considered as candidates for workloads without a latency metric.
 _MAX_TIMERS: Final = 1000
-_DAY_S: Final = 86_400
 #: This much of the oldest data decides between a workload's latency metrics.
 _SAMPLE_S: Final = 7200
 #: A scan that has more pod days to read is *long*, and begins with the newest day.
@@ -135,12 +135,12 @@ class Cache:
         grid = Grid.within(since, until, seconds)
         self.state = CacheState(seconds, grid.start, grid.start, survey.resolution_s, survey.samples_per_pod_second)
         self.state.series_counts = self._series_counts
-        self.state.day_start_s = grid.start % _DAY_S
+        self.state.day_start_s = grid.start % DAY_S
         if _is_long(survey):
             # The order decides which latency metric a workload gets, so it is the same with and without a preview.
             with_data_s = min(grid.end, int(survey.until)) - grid.start
-            older_days = max(round(with_data_s / _DAY_S) - 1, 0)
-            self.state.since = self.state.until = grid.start + older_days * _DAY_S
+            older_days = max(round(with_data_s / DAY_S) - 1, 0)
+            self.state.since = self.state.until = grid.start + older_days * DAY_S
         return [(grid, survey)]
 
     def confirm_guesses(self, objects: workloads.ClusterObjects) -> bool:
@@ -270,7 +270,7 @@ class Cache:
             read(replace(grid, start=older.end), survey)
             if survey.split_for_queries(older) and _is_long(survey):
                 preview()
-            for day in reversed(list(older.split(_DAY_S))):
+            for day in reversed(list(older.split(DAY_S))):
                 read(day, survey)
 
     def _read_known(self, since: datetime, view: ClusterView) -> KnownCluster:
@@ -359,7 +359,7 @@ class Cache:
 
 
 def _is_long(survey: Survey) -> bool:
-    return survey.pod_seconds > _LONG_POD_DAYS * _DAY_S
+    return survey.pod_seconds > _LONG_POD_DAYS * DAY_S
 
 
 def _find_timers(source: MetricsSource, survey: Survey, match: str) -> dict[str, list[str]]:

@@ -16,6 +16,7 @@ import pyarrow as pa
 
 from featurestore.arrow_conversion import TEXT, TIME, from_codes, to_codes, to_micros, unique_strings
 from featurestore.functions.pairs.systematic_error import SYSTEMATIC_ERROR, Z_90, evidence_factor_to_halve
+from featurestore.records.hourly_loss import DAY_S
 from featurestore.records.verdicts import PairStatus, Reason, Verdict
 from pipeline.formats import format_percent, format_slowdown
 
@@ -26,7 +27,6 @@ OVERLAP_SCHEMA = pa.schema([("node", TEXT), ("from", TIME), ("to", TIME), ("runs
 
 #: Effects beyond this many standard errors are reported as significant.
 _SIGNIFICANT_Z = 2.0
-_DAY_S = 86_400.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,7 +281,7 @@ def _describe_missing_coverage(facts: PairFacts) -> Iterator[str]:
         yield f"all overlaps were on one node, {nodes[0]['node']}; overlaps on another would confirm the estimate"
     if nodes:
         span = max(node["to"] for node in nodes) - min(node["from"] for node in nodes)
-        if span.total_seconds() < _DAY_S:
+        if span.total_seconds() < DAY_S:
             yield "all overlaps were within one day; another day would separate interference from the time of day"
 
 

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 HOUR: Final = timedelta(hours=1)
 DAY: Final = timedelta(days=1)
+DAY_S: Final = 86_400
 #: How long the rows are stored.
 RETENTION: Final = 90 * DAY
 #: The ``source`` of the rows that `diagnosis.place.service_rows` measures.

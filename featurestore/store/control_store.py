@@ -13,12 +13,13 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import msgspec
 
+from featurestore.microseconds import to_micros
 from featurestore.store import damaged_files, migrations
 from pipeline.errors import JSON_ERRORS, BadInput, ColocationError, CorruptFileError, PermanentError, TemporaryError
 from pipeline.retry import retry_while_locked
@@ -26,7 +27,6 @@ from pipeline.retry import retry_while_locked
 T = TypeVar("T")
 
 _MIGRATIONS_FOLDER = "control"
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 #: Errors that the environment causes. Any other error while opening the file means damage.
 _ENVIRONMENT_CODES: Final = (
     sqlite3.SQLITE_BUSY,
@@ -177,7 +177,7 @@ def put_document(con: sqlite3.Connection, kind: str, name: str, body: object, at
         ON CONFLICT (kind, name) DO UPDATE
         SET body = excluded.body, updated = excluded.updated, revision = revision + 1
         """,
-        [kind, name, json.dumps(body, allow_nan=False), to_microseconds(at)],
+        [kind, name, json.dumps(body, allow_nan=False), to_micros(at)],
     )
 
 
@@ -194,11 +194,6 @@ def list_documents(con: sqlite3.Connection, kind: str) -> list[Document]:
 def delete_document(con: sqlite3.Connection, kind: str, name: str) -> bool:
     """Delete a stored JSON document, such as a stream job, and return whether it existed."""
     return con.execute("DELETE FROM documents WHERE kind = ? AND name = ?", [kind, name]).rowcount > 0
-
-
-def to_microseconds(at: datetime) -> int:
-    """Convert a timezone-aware timestamp to epoch microseconds."""
-    return (at - _EPOCH) // timedelta(microseconds=1)
 
 
 def _select_documents(con: sqlite3.Connection, where: str, values: list[str]) -> Iterator[Document]:
@@ -255,7 +250,7 @@ def add_item(con: sqlite3.Connection, parent: str, collection: str, path: str, b
         raise ItemConflictError(f"{path}: already exists")
     con.execute(
         "INSERT INTO resources (path, parent, collection, body, updated, revision) VALUES (?, ?, ?, ?, ?, 1)",
-        [path, parent or None, collection, json.dumps(body, allow_nan=False), to_microseconds(at)],
+        [path, parent or None, collection, json.dumps(body, allow_nan=False), to_micros(at)],
     )
     _record_change(con)
 
@@ -272,7 +267,7 @@ def update_item(con: sqlite3.Connection, path: str, body: object, at: datetime, 
         _require_no_children(con, path)
     con.execute(
         "UPDATE resources SET body = ?, updated = ?, revision = revision + 1 WHERE path = ?",
-        [json.dumps(body, allow_nan=False), to_microseconds(at), path],
+        [json.dumps(body, allow_nan=False), to_micros(at), path],
     )
     _record_change(con)
 

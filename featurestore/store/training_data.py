@@ -17,6 +17,7 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.array_types import Ints
 from featurestore.arrow_conversion import encode_strings, to_ints
+from featurestore.microseconds import EPOCH
 from featurestore.schemas import OTHER_PODS_MARGIN
 from featurestore.store import activation_pods, imported_pods, queries, regions
 from featurestore.store.database import Store
@@ -32,7 +33,6 @@ BUCKET_US = 300_000_000
 #: Older activations are ignored, so that subtracting a period of up to a century cannot overflow `datetime`.
 EARLIEST_TIME = datetime(200, 1, 1, tzinfo=UTC)
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SAMPLES_PER_WINDOW = 4
 _TIME_COLUMNS: Mapping[str, str] = {
     "activations": '"start"',
@@ -245,7 +245,7 @@ def split_period(
     cuts = [span.since]
     seen = 0
     for minute, count in rows:
-        at = _EPOCH + timedelta(minutes=minute)
+        at = EPOCH + timedelta(minutes=minute)
         if seen and seen + count > part and at > cuts[-1]:
             cuts.append(at)
             seen = 0

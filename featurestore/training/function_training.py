@@ -15,7 +15,7 @@ from time import monotonic
 from duckdb import DuckDBPyConnection
 
 from featurestore.functions.diagnostic_tables import FIT_TABLES
-from featurestore.microseconds import MICROSECOND, from_micros, to_micros
+from featurestore.microseconds import HOUR_US, MICROSECOND, from_micros, to_micros
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.registry import models, slices
 from featurestore.registry.checkpoints import Checkpoints
@@ -28,7 +28,7 @@ from featurestore.training.config import TrainingConfig
 from featurestore.training.engines import resumable_fits
 from featurestore.training.engines.base import Engine, Progress, SliceFit, SliceSummary, TrainingResult
 from featurestore.training.engines.local import read_slice
-from featurestore.training.engines.output_tables import HOUR, empty_tables
+from featurestore.training.engines.output_tables import empty_tables
 from featurestore.training.engines.slice_fit import measure_concurrency
 from featurestore.training.engines.slice_pooling import (
     Declarations,
@@ -190,10 +190,10 @@ def _fit_slices(
 
 def _refresh_concurrency(store: Store, cluster: str, result: TrainingResult, plan: SlicePlan) -> TrainingResult:
     """Measure the concurrency in the last hour, which the rules need although the fit is postponed."""
-    since = plan.newest_bucket - HOUR
+    since = plan.newest_bucket - HOUR_US
     until = plan.newest_bucket + training_data.BUCKET_US
     # Attribution needs the hour before, as in a fit.
-    data = read_slice(store, cluster, Slice(since, until, since - HOUR, until + 2 * training_data.BUCKET_US, 0))
+    data = read_slice(store, cluster, Slice(since, until, since - HOUR_US, until + 2 * training_data.BUCKET_US, 0))
     tables = {**result.tables, "concurrency": measure_concurrency(data, plan.options)}
     return replace(result, tables=tables, changed=True)
 

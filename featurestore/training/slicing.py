@@ -16,7 +16,7 @@ from functools import partial
 
 import numpy as np
 
-from featurestore.microseconds import to_micros
+from featurestore.microseconds import DAY_US, HOUR_US, to_micros
 from featurestore.registry.slices import Slice, compute_fingerprint, digest_code, list_slices, read_range
 from featurestore.store import training_data
 from featurestore.store.database import Store
@@ -24,13 +24,11 @@ from featurestore.store.training_data import BUCKET_US, Histogram
 from featurestore.training.config import TrainingConfig
 from featurestore.training.engines.base import TrainingOptions
 
-_HOUR = 3_600_000_000
-_DAY = 24 * _HOUR
 #: A slice ends after this time. Longer slices serve rare functions better, but reveal a change later.
-_LENGTH = 3 * _DAY
+_LENGTH = 3 * DAY_US
 #: A slice with fewer activations continues, up to the second value.
 _MIN_ROWS = 2_000
-_MAX_LENGTH = 14 * _DAY
+_MAX_LENGTH = 14 * DAY_US
 #: A fit reads at least the hour before its slice, for attribution and concurrency. It reads up to `_LENGTH` to have
 #: this many activations, because a slice that has just begun is too small to reveal workflows and full nodes.
 _MIN_READ_ROWS = 30_000
@@ -137,7 +135,7 @@ def cut_slices(histogram: Histogram, final: Sequence[Slice], now: int, max_rows:
 
     A slice has at most `max_rows` activations, unless it consists of a single hour.
     """
-    hours, index = np.unique(histogram.start // _HOUR * _HOUR, return_inverse=True)
+    hours, index = np.unique(histogram.start // HOUR_US * HOUR_US, return_inverse=True)
     counts = np.bincount(index, histogram.rows, len(hours))
     since = until = n_rows = 0
     for hour, count in zip(hours.tolist(), counts.tolist(), strict=True):
@@ -148,7 +146,7 @@ def cut_slices(histogram: Histogram, final: Sequence[Slice], now: int, max_rows:
             yield _add_context(histogram, since, until)
             n_rows = 0
         since = since if n_rows else hour
-        until = hour + _HOUR
+        until = hour + HOUR_US
         n_rows = n_rows + count
     if n_rows:
         yield _add_context(histogram, since, until)
@@ -158,9 +156,9 @@ def _add_context(histogram: Histogram, since: int, until: int) -> Slice:
     """Return a slice with the range that its fit reads, which includes the co-runners of its activations."""
     earliest, first, stop = np.searchsorted(histogram.start, [since - _LENGTH, since, until])
     rows_from = np.cumsum(histogram.rows[earliest:stop][::-1])[::-1] - histogram.rows[earliest:stop]
-    last_end = np.minimum(histogram.last_end[earliest:stop], histogram.start[earliest:stop] + _DAY)
+    last_end = np.minimum(histogram.last_end[earliest:stop], histogram.start[earliest:stop] + DAY_US)
     is_needed = (rows_from < _MIN_READ_ROWS) | (last_end > since)
-    read_since = min(since - _HOUR, int(histogram.start[earliest:stop][is_needed].min()))
+    read_since = min(since - HOUR_US, int(histogram.start[earliest:stop][is_needed].min()))
     # Two more buckets give the last activations their usage samples.
     read_until = (max(until, int(last_end[first - earliest :].max())) // BUCKET_US + 3) * BUCKET_US
     return Slice(since, until, read_since, read_until, histogram.count(read_since, read_until))

@@ -18,7 +18,7 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.incidents.history.claims import ClaimedTime, list_claims, mark_windows
 from featurestore.loss.calls import list_call_claims
-from featurestore.microseconds import MICROSECOND, to_micros
+from featurestore.microseconds import DAY_US, MICROSECOND, to_micros
 from featurestore.registry import slices
 from featurestore.registry.slices import Slice, compute_fingerprint, digest_code, read_range
 from featurestore.store import incident_queries, queries, window_queries
@@ -43,7 +43,6 @@ _ENOUGH_DAYS = 3
 _ENOUGH_ROWS = 1_000_000
 #: Of the expired slices before the training period, this many are kept for each pair.
 _KEPT_SLICES = 14
-_DAY_US = 86_400_000_000
 _PAIR = ["victim", "aggressor"]
 
 _log = structlog.get_logger(__name__)
@@ -83,7 +82,7 @@ def plan_slices(
     """
     stored = slices.list_slices(con, cluster, "windows")
     days = [
-        _Day(day * _DAY_US + day_start // MICROSECOND, rows, hours, checksum)
+        _Day(day * DAY_US + day_start // MICROSECOND, rows, hours, checksum)
         for day, rows, hours, checksum in window_queries.summarize_days(con, cluster, now, day_start)
     ]
     expired = [] if sliding else [part for part in stored if _has_expired(part, days, now)]
@@ -139,7 +138,7 @@ def _has_expired(part: Slice, days: Sequence[_Day], now: datetime) -> bool:
 
 def _continues(group: Sequence[_Day], day: _Day, *, by_day: bool) -> bool:
     """Return whether a day belongs to the same slice as the days before it."""
-    if day.since != group[-1].since + _DAY_US or len(group) > _ENOUGH_DAYS:
+    if day.since != group[-1].since + DAY_US or len(group) > _ENOUGH_DAYS:
         return False
     hours = sum(each.hours for each in group)
     rows = sum(each.rows for each in group)
@@ -148,7 +147,7 @@ def _continues(group: Sequence[_Day], day: _Day, *, by_day: bool) -> bool:
 
 
 def _span_days(first: int, last: int, rows: int) -> Slice:
-    until = last + _DAY_US
+    until = last + DAY_US
     return Slice(first, until, first, until, rows, source="windows")
 
 

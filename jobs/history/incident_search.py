@@ -22,7 +22,7 @@ from featurestore.incidents.history.occurrences import LOOP_GAP, is_plain_exit, 
 from featurestore.incidents.procedure import find_incidents, needs_earlier_day, needs_usage_outside_pods
 from featurestore.incidents.screening import Urgency, WindowTimelines, find_clues, select_clues
 from featurestore.incidents.steps import find_runs
-from featurestore.records.hourly_loss import HOUR, RETENTION, floor_hour
+from featurestore.records.hourly_loss import DAY_S, HOUR, RETENTION, floor_hour
 from featurestore.records.incidents import Incident, SharedResource
 from featurestore.store import collected_windows, incident_queries, loss_queries, queries, window_queries
 from featurestore.store.database import Store
@@ -36,7 +36,6 @@ from pipeline.node_timeline import NodeTimeline
 from pipeline.records import Batch, Period
 from pipeline.source_interfaces import MetricsSource
 
-_DAY_S: Final = 86_400
 _MIN_STEP_S: Final = 15
 #: The time that is read before a period, for a shortage that had already begun, and before any other clue.
 CONTEXT_S: Final = 2 * 3600
@@ -84,7 +83,7 @@ class IncidentSearch:
         """
         step_s = max(self.survey.interval_s, _MIN_STEP_S)
         first = max(since, self.survey.since) // step_s * step_s
-        days = list(Grid.within(first, min(until, self.survey.until), step_s).split(_DAY_S))
+        days = list(Grid.within(first, min(until, self.survey.until), step_s).split(DAY_S))
         notes = set[str]()
         size = budget_share * max(self.survey.peak_pods / _PODS_PER_BUDGET, 1)
         for day in days:

@@ -22,9 +22,9 @@ from benchmarks.placement.replay.scenario import Nodes, Pods, Scenario, estimate
 from featurestore.array_types import OPEN_END, Floats, Ints
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros, unique_strings
 from featurestore.functions.features.exposure import Exposure, sweep_exposure
+from featurestore.microseconds import HOUR_US
 from featurestore.snapshot import TABLES, Snapshot
 from featurestore.training.engines.base import TrainingResult
-from featurestore.training.engines.output_tables import HOUR
 from pipeline.errors import BadInput
 from pipeline.formats import format_minute
 from pipeline.records import Period
@@ -410,7 +410,7 @@ def _mean_concurrency(
 ) -> pa.Table:
     """Return the mean counts of running executions and pods per function and node in the last hour of `window`."""
     until = _micros(window.until)
-    since = max(_micros(window.since), until - HOUR)
+    since = max(_micros(window.since), until - HOUR_US)
     cells, sums = len(functions) * len(nodes), []
     for owner, node, start, end in (
         (activations.function, activations.node, activations.start, activations.end),
@@ -418,7 +418,7 @@ def _mean_concurrency(
     ):
         duration = np.minimum(end, until) - np.maximum(start, since)
         valid = (owner >= 0) & (node >= 0) & (duration > 0)
-        sums.append(np.bincount(owner[valid] * len(nodes) + node[valid], duration[valid], cells) / HOUR)
+        sums.append(np.bincount(owner[valid] * len(nodes) + node[valid], duration[valid], cells) / HOUR_US)
     active = np.flatnonzero(sums[0])
     function, node = np.divmod(active, len(nodes))
     return pa.table(

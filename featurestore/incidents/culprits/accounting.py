@@ -23,6 +23,7 @@ from featurestore.incidents.steps import (
     widen,
 )
 from featurestore.incidents.victims import Episode
+from featurestore.records.hourly_loss import DAY_S
 from pipeline.node_timeline import NodeTimeline
 
 #: An amount is compared with the last time at which the node held this share less. A rise by the second share within
@@ -30,7 +31,6 @@ from pipeline.node_timeline import NodeTimeline
 _LARGE_RISE: Final = 0.25
 _CLEAR_RISE: Final = 0.1
 _RECENT_S: Final = 3600
-_DAY_S: Final = 86_400
 #: A smaller change, as a share of the node's usage, is noise.
 _NOISE: Final = 0.02
 #: A steady workload may take this long to fill its memory again after an exit.
@@ -379,7 +379,7 @@ def _find_base(ledger: UsageLedger, level: Floats, peak: int) -> int:
     noise = _NOISE * level[peak]
     lowest = quantile(level[ledger.between(now - _RECENT_S, now + 1)], 0)
     if lowest > (1 - _CLEAR_RISE) * level[peak]:
-        lowest = quantile(level[ledger.between(now - _DAY_S, now + 1)], 0)
+        lowest = quantile(level[ledger.between(now - DAY_S, now + 1)], 0)
     target = max(float(lowest + noise / 2), (1 - _LARGE_RISE) * level[peak])
     base = int(np.flatnonzero(level[: peak + 1] <= target)[-1])
     while True:  # Include all of a steep rise, in which one workload may have followed another.
@@ -409,7 +409,7 @@ def _find_precedent(
     """
     recent_growth = after - ledger.retained[:, base]
     bursting = int(recent_growth.argmax())
-    is_recent = ledger.times[:base] >= ledger.times[base] - _DAY_S
+    is_recent = ledger.times[:base] >= ledger.times[base] - DAY_S
     bursts = find_runs(is_recent & (ledger.retained[bursting, :base] >= (1 - _CLEAR_RISE) * after[bursting]))
     is_short = np.isin(ledger.times, episode.timeline.times[widen(episode.shortage.steps, 1, 1)])
     fitted = [burst for burst in bursts if not is_short[burst].any()]

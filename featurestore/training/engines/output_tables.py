@@ -28,6 +28,7 @@ from featurestore.functions.features.activation_arrays import Activations
 from featurestore.functions.features.exposure import Exposure
 from featurestore.functions.pairs.classify import PairTable
 from featurestore.functions.pooling import FunctionEvidence
+from featurestore.microseconds import HOUR_US
 from featurestore.numeric.quantiles import grouped_quantiles
 from featurestore.profiles import function_profiles
 from featurestore.profiles.function_profiles import AMOUNTS, RESOURCES, Profiles
@@ -35,8 +36,6 @@ from featurestore.records.verdicts import PairStatus
 from featurestore.snapshot import TABLES
 from featurestore.verdict_rules import spare_unidentified
 
-#: Period over which mean concurrency is measured, in microseconds.
-HOUR = 3_600_000_000
 _QUANTILES = (0.5, 0.95)
 #: A co-runner set needs this many activations for its median to be reported.
 MIN_CO_RUNNER_SET_ROWS = 10
@@ -187,7 +186,7 @@ def build_concurrency_table(activations: Activations, until: int, placements: pa
     The hour ends at `until` (epoch microseconds). A pod that existed for ten minutes counts as one sixth. The pod
     count is null if no placement is known.
     """
-    first = until - HOUR
+    first = until - HOUR_US
     selected = np.flatnonzero(
         (activations.end > first)
         & (activations.start < until)
@@ -196,7 +195,7 @@ def build_concurrency_table(activations: Activations, until: int, placements: pa
     )
     overlap = np.minimum(activations.end[selected], until) - np.maximum(activations.start[selected], first)
     present, group = factorize_rows(activations.drawn_node[selected], activations.function[selected])
-    running = np.bincount(group, weights=overlap, minlength=len(present)) / HOUR
+    running = np.bincount(group, weights=overlap, minlength=len(present)) / HOUR_US
     return pa.table(
         {
             "node": from_codes(present[:, 0], activations.nodes),
@@ -224,7 +223,7 @@ def _mean_pod_counts(
     pod_cell = node[selected].astype(np.int64) * len(activations.functions) + function[selected]
     index = np.minimum(np.searchsorted(cell, pod_cell), max(len(cell) - 1, 0))
     selected, index = (array[cell[index] == pod_cell] if len(cell) else array[:0] for array in (selected, index))
-    pods = np.bincount(index, weights=lifetime[selected], minlength=len(cell)) / HOUR
+    pods = np.bincount(index, weights=lifetime[selected], minlength=len(cell)) / HOUR_US
     return pa.array(pods, mask=pods <= 0)
 
 

@@ -7,11 +7,11 @@ from typing import Final
 
 from apscheduler.triggers.cron import CronTrigger
 
+from featurestore.records.hourly_loss import DAY
 from rules.framework.advice import Json
 from rules.remedies.model.cluster import Cluster
 from rules.remedies.model.patches import read_mapping
 
-_DAY: Final = timedelta(days=1)
 _ANY_MIDNIGHT: Final = datetime(2000, 1, 1, tzinfo=UTC)
 _DAILY_OR_RARER: Final = re.compile("@(daily|midnight|weekly|monthly|yearly|annually)")
 
@@ -25,7 +25,7 @@ def read_job_spec(cluster: Cluster, workload: str) -> Json:
 def read_interval(schedule: str) -> float | None:
     """Return the fewest seconds between two starts of a cron schedule, up to a day, or None if it cannot be read."""
     if _DAILY_OR_RARER.fullmatch(schedule):
-        return _DAY.total_seconds()
+        return DAY.total_seconds()
     try:
         minute, hour, *_ = schedule.replace("@hourly", "0 *").split()
         # APScheduler rejects a step that is as long as its field's range.
@@ -33,6 +33,6 @@ def read_interval(schedule: str) -> float | None:
     except ValueError:
         return None
     starts: list[datetime] = [trigger.get_next_fire_time(None, _ANY_MIDNIGHT)]
-    while starts[-1] < starts[0] + _DAY:
+    while starts[-1] < starts[0] + DAY:
         starts.append(trigger.get_next_fire_time(None, starts[-1] + timedelta(minutes=1)))
     return min(later - earlier for earlier, later in pairwise(starts)).total_seconds()
