@@ -86,7 +86,7 @@ class Option:
         reason: Why this is the remedy. For a noisy neighbour, the planner words it from the contention.
         mechanism: Why it works, if the usual sentence for its kind does not fit.
         remedy: The name of the remedy that proposed it. The planner fills it in.
-        room_cores: See `KeptAction`.
+        room_cores: See `ChosenFix`.
         nodes: The number of nodes that it adds.
         proposed_restarts: The number of pods that the `proposals` replace.
         losers: Who loses what, as a phrase.
