@@ -50,7 +50,6 @@ from featurestore.store.pod_starts import read_pod_starts
 from featurestore.store.workload_peaks import read_memory_peaks
 from jobs.config import KubernetesSettings, PrometheusSettings, Settings, client_factories
 from jobs.history.assessment import AssessmentOptions, assess, choose_windows
-from jobs.history.news import find_news
 from jobs.history.sources import select_own_series
 from pipeline.clients.kubeconfig import read_own_namespace, resolve_context
 from pipeline.collectors import memory_peaks, throttling, workloads
@@ -71,11 +70,10 @@ _log = structlog.get_logger(__name__)
 
 
 def assess_and_publish(
-    settings: Settings, store: Store, cluster: str, now: Callable[[], datetime], collected: Period | None = None
+    settings: Settings, store: Store, cluster: str, now: Callable[[], datetime], since: datetime | None = None
 ) -> Snapshot:
     """Apply `update_findings`, and publish the snapshot.
 
-    If only the data of a period was `collected`, the findings are updated only if `find_news` finds any.
     The lock, and the time that is read under it, keep a slow training from replacing the work of a newer collection.
 
     Raises:
@@ -83,10 +81,7 @@ def assess_and_publish(
     """
     with FileLock(f"{store.path}.findings.lock"):
         at = now()
-        if collected is None:
-            update_findings(settings, store, cluster, at)
-        elif since := find_news(store, cluster, collected):
-            update_findings(settings, store, cluster, at, since)
+        update_findings(settings, store, cluster, at, since)
         return publish_snapshot(store, settings.store.snapshot, at)
 
 

@@ -13,12 +13,14 @@ import structlog
 from duckdb import DuckDBPyConnection
 
 from featurestore.registry.models import needs_early_fit
+from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store import collected_windows, gaps, incident_queries, ingest, queries, window_queries
 from featurestore.store.database import Store
 from jobs.config import ClusterSettings, PrometheusSettings, Settings
 from jobs.config.client_factories import connect_kubernetes, connect_prometheus, expects_usage_of_all_pods
 from jobs.history.findings_update import assess_and_publish
 from jobs.history.incident_search import CONTEXT_S, IncidentSearch
+from jobs.history.news import find_news
 from jobs.history.sources import Collector, Source, read_functions
 from pipeline.collectors import missing_usage, workloads
 from pipeline.collectors.kubernetes_helpers import rows_to_table
@@ -307,7 +309,10 @@ class _ScheduledCollector:
         for note in sorted(search.run(since.timestamp(), until.timestamp())):
             _log.info("limitation of the incidents", cluster=cluster, note=note)
         store.write(lambda con: incident_queries.write_searched_until(con, cluster, until))
-        assess_and_publish(self._settings, store, cluster, clock, Period(since, until))
+        if changed := find_news(store, cluster, Period(since, until)):
+            assess_and_publish(self._settings, store, cluster, clock, changed)
+        else:
+            publish_snapshot(store, self._settings.store.snapshot, clock())
         if store.read(lambda con: needs_early_fit(con, cluster)):
             self._settings.store.fit_request.touch()
 

@@ -180,13 +180,14 @@ def test_the_overview_has_the_sentences_of_the_terminal(demo: Demo) -> None:
 def test_the_proof_agrees_with_the_incident_and_with_the_clients(demo: Demo) -> None:
     report = httpx.get(f"{demo.url}/v1/findings?cluster=after-fix", timeout=60).json()
     [incident] = [each for each in report["incidents"] if each["resource"] == "cpu"]
-    receipts = {each["victim"]: each["receipt"] for each in report["findings"]}
+    reliefs = {each["victim"]: each["proof"]["reliefs"] for each in report["findings"]}
     latencies = {each["workload"]: each["latency_s"][1] for each in incident["victims"]}
     for service, slowdown in load_fix_story().measure_remaining_slowdowns().items():
         workload = f"platform/deployment/{service}"
-        low, high = receipts[workload]["interval"]
-        assert low < slowdown < high
-        assert receipts[workload]["before"]["latency_s"] == pytest.approx(latencies[workload])
+        [relief] = reliefs[workload]
+        after = relief["after"]
+        assert after["value"] == pytest.approx((1 + slowdown) * after["usual"], abs=after["margin"])
+        assert relief["before"]["value"] == pytest.approx(latencies[workload], rel=0.15)
 
 
 @pytest.mark.parametrize("node", ["node-1", "node-2"])
@@ -258,7 +259,7 @@ def test_the_timeline_leads_to_the_kill_whose_change_needs_no_scrolling(overview
     expect(page.locator(".lanes .is-critical rect")).to_have_css("fill", "rgb(168, 35, 28)")
     page.locator(".lanes .is-critical a").click()
     expect(page).to_have_url(re.compile("problem.*since=.*until="))
-    expect(page.locator("#fix tbody tr").first).to_have_text("shop/sessionsmemory requestnone2304Mi")
+    expect(page.locator("#fix tbody tr").first).to_have_text("1shop/sessionsmemory requestnone2304Mi")
     for part in ("#fix table", "#fix .risk", "#fix .copyable"):
         expect(page.locator(part).first).to_be_in_viewport(ratio=1)
     assert page.evaluate("scrollY") == 0

@@ -170,9 +170,10 @@ def test_the_proof_of_a_fix_gives_the_latency_of_the_callers(tmp_path: Path) -> 
         listed = product.read_findings()
         text = " ".join(product.run("findings").stdout.split())
     assert [each["state"] for each in listed["problems"]] == ["fixed"]
-    [receipt] = [each["receipt"] for each in listed["other_causes"] if each["victim"] == FRONT and each["receipt"]]
-    assert (receipt["before"]["latency_s"], receipt["after"]["latency_s"]) == pytest.approx((0.44, 0.04), rel=0.1)
-    assert "Latency of its callers:" in text
+    [proof] = [each["proof"] for each in listed["findings"]]
+    [relief] = [each for each in proof["reliefs"] if each["before"]["workload"] == FRONT]
+    assert (relief["before"]["value"], relief["after"]["value"]) == pytest.approx((0.44, 0.04), rel=0.1)
+    assert "Of its callers," in text
 
 
 @pytest.mark.parametrize(("database", "is_victim"), [("shop/deployment/db", True), ("data/deployment/db", False)])

@@ -70,7 +70,7 @@ def test_a_deleted_culprit_keeps_its_finding_and_is_not_patched(tmp_path: Path) 
         report = product.scan(0, 4 * HOUR, "--kubeconfig", str(api.kubeconfig(tmp_path))).parse()
     [finding] = report["findings"]
     assert (finding["aggressor"], finding["harm"]["kills"]) == (HOG, 1)
-    assert finding["state"] != "fixed"
+    assert (finding["state"], finding["change"]["kind"]) == ("fixed", "removal")
     assert report["plan"] or finding["obstacle"]
     assert HOG not in [change["target"] for action in report["plan"] for change in action["changes"]]
 

@@ -50,7 +50,7 @@ def test_four_days_after_the_fixes(weeks):
     assert summarize(reports) == {
         "raised": "fixed",
         "calmed": "quiet",
-        "deleted": "quiet",
+        "deleted": "fixed",
         "nightly": "active plan",
         "blind": "not_measured plan",
     }
@@ -103,7 +103,7 @@ def analyze_pods(*pods):
     return analyze(windows.assign(time=windows["time"] + pd.Timedelta(days=20_000)))
 
 
-@pytest.mark.parametrize(("days", "state"), [([0, 0, 1, 1], "active"), ([1, 1, 0, 0], "fixed")])
+@pytest.mark.parametrize(("days", "state"), [([0, 0, 1, 1], "active"), ([1, 1, 0, 0], "quiet")])
 def test_calm_days_change_only_the_state_of_a_steady_neighbour(days, state):
     wait = 0.004 + 0.2 * np.repeat(days, 288)
     web = pod("web", "a", cpu_cores=0.2, cpu_pressure=wait, node_cpu_cores=4.0)

@@ -76,7 +76,7 @@ def test_errors_are_not_accepted_with_a_slowdown(disruptions: int, is_accepted: 
     pair = NoisyNeighbour(victim=WEB, aggressor="shop/deployment/hog", resource="disk", disruptions=disruptions)
     findings = acceptance.add_acceptances(Findings(findings=[pair]), lambda _: f"{pair.id}=2026-04-01", "", ())
     assert (pair.subject in acceptance.list_accepted(findings)) == is_accepted
-    assert acceptance.list_annotation_errors(findings) == {}
+    assert (acceptance.list_annotation_errors(findings) == {}) == is_accepted
 
 
 def test_an_unknown_id_gives_a_warning_even_if_it_is_a_right_guess() -> None:

@@ -199,7 +199,7 @@ def test_a_pair_is_remembered_after_sixty_days_apart(settings, store):
 
 
 @pytest.mark.slow
-def test_an_aggressor_that_has_become_harmless_is_fixed_but_not_cleared(settings, store):
+def test_an_aggressor_that_has_become_harmless_is_quiet_but_not_cleared(settings, store):
     change = BEGIN + 54 * HOUR
     hours = 54 + 72
     harmful, harmless = (simulate_windows(hours=hours, slowdown=slowdown) for slowdown in (SLOWDOWN, 0.0))
@@ -208,7 +208,8 @@ def test_an_aggressor_that_has_become_harmless_is_fixed_but_not_cleared(settings
     train(settings, BEGIN + hours * HOUR)
     assert published_pairs(settings)[CART, REPORT]["verdict"] == "found"
     [record] = read_findings(load_snapshot(settings.store.snapshot), "c1").all_causes
-    assert (record.state, record.since) == ("fixed", change)
+    assert (record.state, record.since) == ("quiet", record.last_seen)
+    assert change - 2 * HOUR < record.last_seen <= change
 
 
 @pytest.mark.slow
