@@ -187,7 +187,7 @@ def judge(case: Case) -> Finding:
 def rate_period(findings: Findings, ratings: Mapping[str, Rating]) -> Findings:
     """Give judged findings the severity and listing of another period. Their states and their plan stay the same."""
     cases = (
-        Case(finding=each, rating=ratings.get(each.id, Rating()), is_known=each.stays_listed)
+        Case(finding=each, rating=ratings.get(each.id, Rating()), is_known=each.stays_listed or each.is_withdrawn)
         for each in findings.all_causes
     )
     return findings.with_causes(list(map(_rate, cases)))

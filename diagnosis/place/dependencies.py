@@ -1,7 +1,7 @@
 """List the delay that callers inherited, and link it to the findings of the workloads in which it began."""
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from datetime import datetime
 
 import pyarrow as pa
@@ -46,12 +46,15 @@ def list_origins(loss: pa.Table, is_caller: Callable[[str], bool]) -> set[str]:
     return {row["path"].split()[-1] for row in rows if is_caller(row["victim"])}
 
 
-def link_dependencies(findings: Findings, background: Collection[str] = ()) -> Findings:
+def link_dependencies(
+    findings: Findings, background: Collection[str] = (), solved: Iterable[Finding] = ()
+) -> Findings:
     """Link each `Dependency` to the finding of its origin, given the IDs of those that nobody felt.
 
     A call that only the caller reports makes nobody a culprit, so it is not linked to background.
+    The origin may also be a `solved` finding of the last report, which a fit no longer shows because it is fixed.
     """
-    origins = {finding.id: finding for finding in findings.all_causes if not finding.is_withdrawn}
+    origins = {finding.id: finding for finding in (*solved, *findings.all_causes) if not finding.is_withdrawn}
     causes: list[Finding] = []
     for finding in findings.all_causes:
         origin = origins.get(finding.origin_id) if isinstance(finding, Dependency) else None

@@ -417,7 +417,13 @@ class FixTest:
         return is_usual & ~self._flag_incidents(self.incidents)
 
     def _flag_incidents(self, incidents: Iterable[Incident]) -> Mask:
-        suffered = [each for each in incidents if any(v.workload == self.finding.victim for v in each.victims)]
+        """Flag the victim's windows in some incidents. Failed requests alone do not distort a delay."""
+        suffered = [
+            incident
+            for incident in incidents
+            for victim in incident.victims
+            if victim.workload == self.finding.victim and set(victim.harm) != {HarmKind.ERRORS}
+        ]
         is_flagged = np.zeros(len(self._step), bool)
         for node in {incident.node for incident in suffered}:
             spans = [(each.start, each.last_seen) for each in suffered if each.node == node]

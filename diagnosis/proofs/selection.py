@@ -105,7 +105,7 @@ class Prover:
     def add_proofs(self, findings: Findings) -> Findings:
         """Give the findings their proofs. Inherited delay gets that of its origin."""
         own = [each for each in findings.all_causes if not (isinstance(each, Dependency) and each.linked_id)]
-        proofs = {finding.id: self._prove(self.tests.build(finding)) for finding in own}
+        proofs = {**self.memory.proofs, **{finding.id: self._prove(self.tests.build(finding)) for finding in own}}
         causes = [
             replace(each, proof=proofs.get(getattr(each, "linked_id", "") or each.id)) for each in findings.all_causes
         ]

@@ -165,7 +165,9 @@ def complete_findings(
 
     # Link the findings that have one cause.
     unfelt = {name for name, rating in rate_harm(findings.all_causes, loss).items() if rating.level is None}
-    findings = add_callers_cost(join_findings(link_dependencies(findings, unfelt), evidence.incidents, unfelt))
+    solved = [each for each in (options.previous or Findings()).all_causes if each.is_solved]
+    findings = link_dependencies(findings, unfelt, solved)
+    findings = add_callers_cost(join_findings(findings, evidence.incidents, unfelt))
 
     # Find the changes, and test them.
     state = build_state(findings, cluster, history.memory_peaks)

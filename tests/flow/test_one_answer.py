@@ -67,7 +67,10 @@ def train(windows: pd.DataFrame, cluster: ScanOptions, home: Path) -> Path:
 def select_answer(document: dict[str, Any]) -> dict[str, Any]:
     """Return the verdicts, sizes and plan. Numbers are rounded, because the order of a sum can differ."""
     answer = {key: document[key] for key in ("findings", "other_causes", "neighbours", "cpu_usage", "plan")}
-    return json.loads(json.dumps(answer), parse_float=lambda text: float(f"{float(text):.5g}"))
+    answer = json.loads(json.dumps(answer), parse_float=lambda text: float(f"{float(text):.5g}"))
+    for finding in answer["findings"] + answer["other_causes"]:
+        del finding["before"]  # Only a scan has it, for a later --baseline.
+    return answer
 
 
 @pytest.fixture

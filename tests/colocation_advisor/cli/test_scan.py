@@ -194,7 +194,7 @@ def test_baseline_checks_earlier_findings_and_fails_only_on_new_ones(scan: Scan,
     assert before.code == 1
     (tmp_path / "before.json").write_text(before.out, encoding="utf-16")  # As Windows PowerShell writes it.
     result = scan("complete", "--baseline", "before.json", "--fail-on-new", "-o", "markdown")
-    assert (result.code, "| still there | shop/web next to batch/hog |" in result.out) == (0, True)
+    assert (result.code, "| not fixed | shop/web next to batch/hog |" in result.out) == (0, True)
     assert "seconds | 1 | shop/web |" in result.out
     (tmp_path / "other.json").write_text(json.dumps(json.loads(before.out) | {"nodes": ["elsewhere"]}))
     result = scan("complete", "--baseline", "other.json")

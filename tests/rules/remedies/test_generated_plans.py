@@ -4,10 +4,12 @@ from collections import Counter
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
 
+from diagnosis.harm.impact import Rating
 from featurestore.records.finding_parts import Action, ActionKind, Change, Severity
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, SlowNode
 from pipeline.records import KubeContext
@@ -45,7 +47,9 @@ def make_plan(scenario: Scenario, objects: Sequence[Json]) -> list[Action]:
     findings = replace(findings, latency_metrics=dict.fromkeys(victims, "seconds"))
     read = partial(read_state, objects, KubeContext(CONTEXT, ("/k",)), scenario.unreadable)
     windows = simulate_windows(scenario, objects)
-    return complete_findings(findings, windows, read, partial(measure_throttling, scenario)).plan
+    ratings = {finding.id: Rating(0.6, Severity.WARNING) for finding in findings.all_causes}
+    with mock.patch("jobs.history.assessment.rate_harm", return_value=ratings):
+        return complete_findings(findings, windows, read, partial(measure_throttling, scenario)).plan
 
 
 @pytest.mark.slow
