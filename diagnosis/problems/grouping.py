@@ -52,10 +52,16 @@ _Periods = Sequence[tuple[datetime, datetime]]
 _TOGETHER: Final = 0.5
 
 
-def join_findings(findings: Findings, incidents: Iterable[Incident], background: Collection[str] = ()) -> Findings:
+def join_findings(
+    findings: Findings,
+    incidents: Iterable[Incident],
+    background: Collection[str] = (),
+    solved: Iterable[Finding] = (),
+) -> Findings:
     """Set ``part_of`` and ``is_consequence`` of the findings whose calls or times link them to others.
 
     No finding joins one of the `background`, which has the IDs of those that nobody felt.
+    `solved` is as in `link_dependencies`.
     """
     causes = _Causes([each for each in findings.all_causes if each.id not in background], incidents)
     periods = {finding.id: _list_periods(finding, findings.since) for finding in findings.other_causes}
@@ -66,7 +72,7 @@ def join_findings(findings: Findings, incidents: Iterable[Incident], background:
     slowdowns = [each for each in joined if CAUSES[each.cause].scope is Scope.TIME and not each.is_consequence]
     problem_ids = _group_by_time(slowdowns, periods)
     joined = [replace(finding, part_of=problem_ids.get(finding.id, finding.part_of)) for finding in joined]
-    by_id = {finding.id: finding for finding in (*findings.findings, *joined)}
+    by_id = {finding.id: finding for finding in (*solved, *findings.findings, *joined)}
     felt = [finding for finding in joined if finding.id not in background]
     return replace(findings, other_causes=[_join_origin(each, by_id, felt) for each in joined])
 

@@ -87,8 +87,10 @@ def _test_since(finding: Finding, earlier: Finding | None, since: datetime, test
     if proof and (proof.change.at >= since or proof.verdict is FixVerdict.FIXED):
         return proof
     unknown = KnownChange(kind=ChangeKind.REVISION, at=since)
-    proof = tests.build(finding).run(unknown, earlier.before if earlier else None, has_moved=False, earlier=None)
-    if proof.verdict in (FixVerdict.NOT_FIXED, FixVerdict.PARTLY_FIXED):
+    test = tests.build(finding)
+    proof = test.run(unknown, earlier.before if earlier else None, has_moved=False, earlier=None)
+    had_incident = any(incident.last_seen > since for incident in test.course.occurrences)
+    if had_incident or proof.verdict in (FixVerdict.NOT_FIXED, FixVerdict.PARTLY_FIXED):
         return replace(proof, verdict=FixVerdict.NOT_FIXED, reason="It did harm again.")
     reason = "There is no harm for now, but no known change rules out luck."
     return replace(proof, verdict=FixVerdict.TOO_EARLY, reason=reason)

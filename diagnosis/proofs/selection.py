@@ -23,7 +23,7 @@ from featurestore.records.findings import Dependency, Finding, Findings
 from featurestore.records.hourly_loss import HOUR
 from featurestore.records.incidents import Incident
 from featurestore.records.memory import Memory
-from featurestore.records.proofs import ChangeKind, FixVerdict, KnownChange, Promise, Proof, Reference
+from featurestore.records.proofs import ChangeKind, FixVerdict, KnownChange, Promise, Proof
 
 #: The most changes that are tested: of the newest deliberate ones, and of the others that follow the last harm.
 _MAX_ATTEMPTS: Final = 3
@@ -188,8 +188,6 @@ class Prover:
         if before is None and not same and course.first_seen and course.first_seen > change.at + ROLLOUT:
             return None
         before = before or finding.before
-        if before is None and change.kind is ChangeKind.MOVE and finding.subject.aggressor and has_ended_harm:
-            before = Reference()  # The harm is older than the windows, but they can still show a separation.
         # Without a culprit, the load can be present for days without harm, so a calm says little.
         may_be_luck = not (change.is_remedy or (is_attempt and finding.subject.aggressor))
         if may_be_luck and (before is None or before.has_ended) and not same:

@@ -167,7 +167,7 @@ def complete_findings(
     unfelt = {name for name, rating in rate_harm(findings.all_causes, loss).items() if rating.level is None}
     solved = [each for each in (options.previous or Findings()).all_causes if each.is_solved]
     findings = link_dependencies(findings, unfelt, solved)
-    findings = add_callers_cost(join_findings(findings, evidence.incidents, unfelt))
+    findings = add_callers_cost(join_findings(findings, evidence.incidents, unfelt, solved))
 
     # Find the changes, and test them.
     state = build_state(findings, cluster, history.memory_peaks)

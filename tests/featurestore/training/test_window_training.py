@@ -195,7 +195,8 @@ def test_a_pair_is_remembered_after_sixty_days_apart(settings, store):
     assert (apart["probability"] > 0.9, apart["slowdown"]) == (True, pytest.approx(SLOWDOWN, rel=0.2))
     [finding] = read_findings(load_snapshot(settings.store.snapshot), "c1").findings
     assert (finding.last_met, finding.latency_cost_s_per_day) == (BEGIN + 54 * HOUR, 0)
-    assert select(store, "SELECT state FROM findings") == [("apart",)]
+    # Each run of a CronJob is placed again, so this is no change, and six hours are too few to call it quiet.
+    assert select(store, "SELECT state, needs_action FROM findings") == [("not_measured", True)]
 
 
 @pytest.mark.slow
