@@ -107,7 +107,7 @@ def print_introduction(recording: Recording) -> None:
     """Say which recording of functions the demo is about to analyse."""
     print_line()
     print_line(
-        f"3. Which functions slow each other down? (some pairs; recorded: {len(recording.activations):,} runs of"
+        f"3. Which functions slow each other down? Some pairs (recorded: {len(recording.activations):,} runs of"
         f" {len(recording.manifest['functions'])} OpenWhisk functions)"
     )
 
