@@ -128,9 +128,7 @@ def _describe_attempt(members: Sequence[Finding], names: Names, until: datetime 
     proofs = [
         each
         for each in proofs
-        if each.promise
-        or each.verdict is FixVerdict.PARTLY_FIXED
-        or (each.verdict is not FixVerdict.FIXED and each.change.is_deliberate)
+        if each.promise or (each.verdict is not FixVerdict.FIXED and each.change.is_deliberate)
     ]
     proof = max(proofs, key=lambda each: (bool(each.reliefs), each.promise is not None), default=None)
     if proof is None:

@@ -82,6 +82,11 @@ class Case:
         return bool(self.finding.proof and self.finding.proof.change.is_deliberate)
 
     @property
+    def is_attempt(self) -> bool:
+        """Whether that is so, or its change was what the plan had advised."""
+        return self.is_deliberate or bool(self.finding.proof and self.finding.proof.promise)
+
+    @property
     def is_untested(self) -> bool:
         """Whether a change awaits its test, and no hour since then had any harm."""
         proof = self.finding.proof
@@ -140,7 +145,7 @@ RULES: Final = (
     Rule(lambda c: c.course.is_outdated, FindingState.NOT_MEASURED),
     Rule(lambda c: c.is_untested and not c.course.is_forgotten, FindingState.CHANGED),
     Rule(lambda c: c.course.is_calm, FindingState.QUIET),
-    Rule(lambda c: c.verdict is FixVerdict.PARTLY_FIXED, FindingState.PARTLY_FIXED),
+    Rule(lambda c: c.verdict is FixVerdict.PARTLY_FIXED and c.is_attempt, FindingState.PARTLY_FIXED),
     Rule(lambda c: True, FindingState.ACTIVE, needs_action=True, may_alert=True, obstacle=""),
 )
 

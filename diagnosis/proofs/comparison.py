@@ -6,7 +6,7 @@ again at all. Arrays have one entry for each *step*, which is a time at which th
 """
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import cached_property
@@ -74,6 +74,7 @@ class FixTest:
         callers: The delay that confirmed callers have inherited from it.
         cluster: The windows.
         incidents: All incidents of the victim and of the culprit, whatever their cause.
+        read_traffic: `Measurements.read_traffic`, whose results the tests of all findings share.
     """
 
     finding: Finding
@@ -82,6 +83,7 @@ class FixTest:
     callers: Sequence[Dependency]
     cluster: Measurements
     incidents: Sequence[Incident]
+    read_traffic: Callable[[str], Traffic]
 
     def find_end_of_culprit(self) -> datetime | None:
         """Return the start of the culprit's last window, or None if it has none."""
@@ -196,7 +198,7 @@ class FixTest:
 
     @cached_property
     def _victim(self) -> Traffic:
-        return self.cluster.read_traffic(self.finding.victim)
+        return self.read_traffic(self.finding.victim)
 
     @cached_property
     def _times(self) -> Ints:
@@ -231,7 +233,7 @@ class FixTest:
 
     @cached_property
     def _places(self) -> _Places:
-        culprit = self.cluster.read_traffic(self._culprit)
+        culprit = self.read_traffic(self._culprit)
         place, first, position = np.unique(culprit.read("place"), return_index=True, return_inverse=True)
         limit = culprit.read(_LIMITS.get(self._column, ""))
         return _Places(
@@ -261,7 +263,7 @@ class FixTest:
         crowd = [name for name, role in list_roles(self.finding).items() if role == "aggressor"]
         if crowd:
             load = np.zeros(len(self._times))
-            for member in map(self.cluster.read_traffic, crowd):
+            for member in map(self.read_traffic, crowd):
                 times = to_micros(member.windows["time"])
                 is_shared = np.isin(times, self._times)
                 usage = np.nan_to_num(member.read(self._column))[is_shared]
@@ -475,7 +477,7 @@ class FixTest:
 
     def _measure_caller(self, caller: Dependency, trial: _Trial, earlier: Level | None = None) -> Level | None:
         """Measure a caller's latency in the same steps. Most of its earlier delay must have been inherited."""
-        traffic = self.cluster.read_traffic(caller.victim)
+        traffic = self.read_traffic(caller.victim)
         times = to_micros(traffic.windows["time"])
         is_calm = (self._sum(~trial.is_control) == 0) & ~trial.tested
         control = np.isin(times, self._times[is_calm]) & (_flag_usual(traffic))

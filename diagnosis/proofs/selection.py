@@ -4,6 +4,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from functools import cache
 from typing import Final
 
 import numpy as np
@@ -52,6 +53,7 @@ class FixTests:
     ) -> None:
         self._courses = courses
         self._cluster = cluster
+        self._read_traffic = cache(cluster.read_traffic)
         self._callers = group_callers(findings)
         self._loss = select_causes(loss.filter(pc.field("last_seen").is_valid()), list(Cause)).combine_chunks()
         subjects, self._subject = index_subjects(self._loss)
@@ -70,16 +72,25 @@ class FixTests:
             each.id: each for name in (finding.victim, finding.subject.aggressor) for each in self._incidents[name]
         }
         course = self._courses[finding.id]
-        return FixTest(finding, course, loss, callers[:_MAX_ATTEMPTS], self._cluster, list(incidents.values()))
+        return FixTest(
+            finding,
+            course,
+            loss,
+            callers[:_MAX_ATTEMPTS],
+            self._cluster,
+            list(incidents.values()),
+            self._read_traffic,
+        )
 
     def add_references(self, findings: Findings) -> Findings:
-        """Set ``before``, from which a later scan can test a change."""
+        """Set ``before``, from which a later scan can test a change. That scan ignores the background."""
         causes = []
         for finding in findings.all_causes:
             proof = finding.proof
             # After a partial fix, the next change is compared with what that has left.
             since = proof.change.at if proof and proof.verdict is not FixVerdict.TOO_EARLY else None
-            before = None if isinstance(finding, Dependency) else self.build(finding).measure_before(since, None)
+            is_tested = not (finding.is_background or isinstance(finding, Dependency))
+            before = self.build(finding).measure_before(since, None) if is_tested else None
             causes.append(replace(finding, before=before or (proof.before if proof else finding.before)))
         return findings.with_causes(causes)
 
