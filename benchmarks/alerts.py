@@ -30,7 +30,7 @@ from pipeline.records import Period
 
 SEEDS: Final = "4101,4102"
 _STEP: Final = timedelta(minutes=15)
-_MAX_ALERTS: Final = 45
+_MAX_ALERTS: Final = 25
 
 
 def run(scale: float) -> list[Figure]:

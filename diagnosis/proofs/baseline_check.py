@@ -15,6 +15,7 @@ from diagnosis.facts.circumstances import (
     measure_usage,
     read_history,
 )
+from diagnosis.proofs.changes import ROLLOUT
 from diagnosis.proofs.selection import FixTests
 from featurestore.records.finding_parts import BaselineCheck, FindingOutcome, SideEffect
 from featurestore.records.findings import (
@@ -44,7 +45,7 @@ def follow_names(before: Findings, windows: pa.Table) -> Findings:
 
 
 def compare_scans(before: Findings, after: Findings, tests: FixTests, history: History) -> BaselineCheck:
-    """Give each finding of an earlier scan its outcome."""
+    """Give each finding of an earlier scan its outcome. Only a fix can have side effects."""
     since = before.until
     assert since is not None
     earlier = {finding.id: finding for finding in before.all_causes}
@@ -57,9 +58,12 @@ def compare_scans(before: Findings, after: Findings, tests: FixTests, history: H
         outcome.id for outcome in outcomes if outcome.verdict in (FixVerdict.NOT_FIXED, FixVerdict.PARTLY_FIXED)
     }
     relapsed = {name for name in lasting if earlier[name].state.is_proven}
-    new_ranks = [
-        each.rank for each in after.findings if each.id in relapsed or _is_new(each, earlier.get(each.id), since)
-    ]
+    # The answer about one workload knew nothing of the others.
+    compared = [each for each in after.findings if before.workload in ("", each.victim) or each.id in earlier]
+    new_ranks = [each.rank for each in compared if each.id in relapsed or _is_new(each, earlier.get(each.id), since)]
+    proofs = [each.proof for each in after.all_causes if each.proof and each.proof.change.at >= since - ROLLOUT]
+    if not any(each.change.is_deliberate or each.promise or each.verdict is FixVerdict.FIXED for each in proofs):
+        return BaselineCheck(since, outcomes, new_ranks, [])
     windows = history.windows.filter(pc.greater_equal(history.windows["time"], since))
     side_effects = [
         *_compare_aggressors(before, read_history(before, windows)),
@@ -74,7 +78,7 @@ def _is_new(finding: NoisyNeighbour, earlier: Finding | None, since: datetime) -
         return False
     did_harm_since = finding.last_seen is not None and finding.last_seen > since
     if earlier is None:
-        return did_harm_since or finding.slowdown is not None
+        return did_harm_since or (finding.slowdown is not None and finding.last_seen is None)
     return did_harm_since and finding.disruptions > 0 and not earlier.disruptions
 
 
@@ -87,11 +91,13 @@ def _test_since(finding: Finding, earlier: Finding | None, since: datetime, test
     if proof and (proof.change.at >= since or proof.verdict is FixVerdict.FIXED):
         return proof
     unknown = KnownChange(kind=ChangeKind.REVISION, at=since)
-    test = tests.build(finding)
-    proof = test.run(unknown, earlier.before if earlier else None, has_moved=False, earlier=None)
-    had_incident = any(incident.last_seen > since for incident in test.course.occurrences)
-    if had_incident or proof.verdict in (FixVerdict.NOT_FIXED, FixVerdict.PARTLY_FIXED):
+    proof = tests.build(finding).run(unknown, earlier.before if earlier else None, has_moved=False, earlier=None)
+    if finding.last_seen and finding.last_seen > since:
         return replace(proof, verdict=FixVerdict.NOT_FIXED, reason="It did harm again.")
+    if proof.verdict in (FixVerdict.NOT_FIXED, FixVerdict.PARTLY_FIXED):
+        return replace(
+            proof, verdict=FixVerdict.NOT_FIXED, reason="Under the same load, it is still slower than usual."
+        )
     reason = "There is no harm for now, but no known change rules out luck."
     return replace(proof, verdict=FixVerdict.TOO_EARLY, reason=reason)
 

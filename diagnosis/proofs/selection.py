@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import cache
 from typing import Final
 
@@ -21,7 +21,7 @@ from featurestore.loss.traffic import Measurements
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import Action, ActionKind
 from featurestore.records.findings import Dependency, Finding, Findings
-from featurestore.records.hourly_loss import HOUR
+from featurestore.records.hourly_loss import DAY, HOUR
 from featurestore.records.incidents import Incident
 from featurestore.records.memory import Memory
 from featurestore.records.proofs import ChangeKind, FixVerdict, KnownChange, Promise, Proof
@@ -151,7 +151,9 @@ class Prover:
             changes = _add_remedy(changes, remedy, last_harm, earlier)
         deliberate = [each for each in changes if each.is_deliberate][-_MAX_ATTEMPTS:]
         is_worth_testing = finding.id not in self.unfelt or finding.before or earlier
-        others = [each for each in changes if is_worth_testing and not each.is_deliberate]
+        others = [
+            each for each in changes if is_worth_testing and not (each.is_deliberate or self._is_autoscaled(each))
+        ]
         latest = [each for each in others if each.kind is not ChangeKind.REVISION][-1:]
         since_end = [each for each in others if last_harm is None or each.at >= last_harm][:_MAX_ATTEMPTS]
         others = since_end + [each for each in latest if each not in since_end]
@@ -162,6 +164,14 @@ class Prover:
         if not same and self._still_applies(earlier, remedy):
             same = [earlier.change]
         return same + [each for each in candidates if each not in same]
+
+    def _is_autoscaled(self, change: KnownChange) -> bool:
+        """Return whether a change is one of several scalings of a workload within a day."""
+        return change.kind is ChangeKind.SCALING and any(
+            (other.kind, other.target) == (change.kind, change.target)
+            and timedelta(0) < abs(other.at - change.at) < DAY
+            for other in self.memory.changes
+        )
 
     def _still_applies(self, earlier: Proof, remedy: KnownChange | None) -> bool:
         """Return whether a change that is no candidate any more has not been rolled back."""
@@ -207,7 +217,8 @@ class Prover:
         proof = test.run(change, before, has_moved=has_moved, earlier=same)
         # A cluster makes the other changes all the time, so some of them precede a calm by chance.
         if proof.verdict is FixVerdict.FIXED:
-            has_result = has_ended_harm or (same is not None and same.verdict is FixVerdict.FIXED)
+            is_shown = bool(proof.reliefs or proof.is_apart or finding.disruptions)
+            has_result = (has_ended_harm and is_shown) or (same is not None and same.verdict is FixVerdict.FIXED)
         else:
             has_result = proof.verdict is not FixVerdict.TOO_EARLY and change.kind is not ChangeKind.REVISION
         return replace(proof, promise=promise) if is_attempt or has_result else None
