@@ -278,6 +278,8 @@ def _describe_setting(setting: str, old: Value, new: Value) -> str:
 
 def _may_help(setting: str, old: Value, new: Value, role: str, finding: Finding) -> bool:
     """Return whether a setting has changed in a way that can protect the victim."""
+    if setting == THREADS:
+        return finding.kind is ResourceKind.COMPUTE
     if isinstance(old, str) or isinstance(new, str):
         return True
     if setting == _REPLICAS:

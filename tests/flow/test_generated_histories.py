@@ -16,6 +16,13 @@ def test_no_rule_is_broken(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_fewer_threads_do_not_prove_that_a_smaller_peak_of_memory_is_a_fix(tmp_path: Path) -> None:
+    history = draw_history(7046)
+    assert [story.mechanism for story in history.stories] == ["slowdown", "evictions"]
+    assert find_violations(*observe(history, tmp_path)) == {}
+
+
+@pytest.mark.slow
 def test_a_fix_of_a_slowdown_is_proven_during_an_outage(tmp_path: Path) -> None:
     history = draw_history(112)
     assert [story.mechanism for story in history.stories] == ["outage", "evictions", "slowdown"]
