@@ -9,7 +9,7 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from benchmarks.histories.cluster import HOUR, MINUTE, Key, PlantedHarm, SketchedCluster, to_time
 from benchmarks.histories.generator import HOURS, SERVICES, TENANT, History, build_state, play_history
@@ -55,7 +55,7 @@ class Outputs(NamedTuple):
     exported_states: Counter[str]
     loss: Sequence[Document]
     untrained: Sequence[Document] = ()
-    collected: Mapping[str, Any] = MappingProxyType({})
+    collected: Document = {}  # noqa: RUF012
     variants: Mapping[str, tuple[Document, Document]] = MappingProxyType({})
     accepted: Key | None = None
 

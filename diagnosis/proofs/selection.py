@@ -83,14 +83,13 @@ class FixTests:
         )
 
     def add_references(self, findings: Findings) -> Findings:
-        """Set ``before``, from which a later scan can test a change. That scan ignores the background."""
+        """Set ``before``, from which a later scan can test a change."""
         causes = []
         for finding in findings.all_causes:
             proof = finding.proof
             # After a partial fix, the next change is compared with what that has left.
             since = proof.change.at if proof and proof.verdict is not FixVerdict.TOO_EARLY else None
-            is_tested = not (finding.is_background or isinstance(finding, Dependency))
-            before = self.build(finding).measure_before(since, None) if is_tested else None
+            before = None if isinstance(finding, Dependency) else self.build(finding).measure_before(since, None)
             causes.append(replace(finding, before=before or (proof.before if proof else finding.before)))
         return findings.with_causes(causes)
 

@@ -177,12 +177,12 @@ def complete_findings(
     findings = replace(findings, changes=memory.changes, settings=memory.settings)
     prover = Prover(tests, memory, partial(known_changes.find_remedy, state), cluster is not None, unfelt)
     findings = prover.add_proofs(findings)
+    if options.alerting is None:
+        findings = tests.add_references(findings)
 
     # Decide the status.
     cases = _list_cases(findings, courses, state, history, evidence, memory, options)
     findings = add_problems(rank_findings(add_status(findings, cases)))
-    if options.alerting is None:
-        findings = tests.add_references(findings)
     if options.baseline:
         findings = replace(
             findings, baseline=baseline_check.compare_scans(options.baseline, findings, tests, history)

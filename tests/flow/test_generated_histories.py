@@ -9,6 +9,7 @@ from benchmarks.histories.generator import draw_history
 from tests.support.prometheus import needs_prometheus
 
 
+@pytest.mark.slow
 def test_no_rule_is_broken(tmp_path: Path) -> None:
     history = draw_history(7)
     assert [story.mechanism for story in history.stories] == ["kills", "slowdown"]

@@ -27,6 +27,8 @@ from jobs import config
 from jobs.runtime.json_conversion import to_jsonable
 from pipeline.errors import BadInput
 
+pytestmark = pytest.mark.slow
+
 _SWAP = ("shop/thumbnail", "shop/lookup")
 
 
@@ -223,7 +225,6 @@ def test_only_functions_that_compute_have_a_dominant_resource(result: DemoResult
     assert {row["disk"] for row in measured.values()} == {""}, "the recording has no disk series"
 
 
-@pytest.mark.slow
 def test_the_classifier_finds_the_rare_encoders_as_the_tutorial_says(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -237,7 +238,6 @@ def test_the_classifier_finds_the_rare_encoders_as_the_tutorial_says(
     assert re.findall(r"generated/(\w+)-\d+ +noisy \(predicted", capsys.readouterr().out) == 15 * ["encoder"]
 
 
-@pytest.mark.slow
 def test_results_follow_swapped_names(tmp_path_factory: pytest.TempPathFactory) -> None:
     result = _run(tmp_path_factory.mktemp("original"))
     swapped = _run(tmp_path_factory.mktemp("swapped"), _SWAP)

@@ -182,7 +182,9 @@ def test_time_before_the_change_does_not_hide_its_price() -> None:
 
 def test_price_of_a_change_is_reported() -> None:
     slower = web().eval("latency_sum_s = 2 * latency_sum_s")
-    cores, run, latency = compare(slower, hog(7.0, BUSY | np.roll(BUSY, 2))).side_effects
+    longer = hog(7.0, BUSY | np.roll(BUSY, 2))
+    assert compare(slower, longer).side_effects == []
+    cores, run, latency = compare(slower.assign(cpu_request_cores=3.0), longer).side_effects
     assert (cores.workload, cores.before, cores.after, "-50 %" in cores.description) == (HOG, 14, 7, True)
     assert (run.before, run.after, "+50 %" in run.description) == (240, 360, True)
     assert (latency.workload, "+100 %" in latency.description) == (WEB, True)
