@@ -187,7 +187,8 @@ def test_the_proof_agrees_with_the_incident_and_with_the_clients(demo: Demo) -> 
         [relief] = reliefs[workload]
         after = relief["after"]
         assert after["value"] == pytest.approx((1 + slowdown) * after["usual"], abs=after["margin"])
-        assert relief["before"]["value"] == pytest.approx(latencies[workload], rel=0.15)
+        # The proof selects its minutes by the load of the culprit, and not by the times of the incident.
+        assert relief["before"]["value"] == pytest.approx(latencies[workload], rel=0.07)
 
 
 @pytest.mark.parametrize("node", ["node-1", "node-2"])
