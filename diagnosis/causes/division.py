@@ -9,6 +9,7 @@ Only the part of an estimate that exceeds its usual level counts: a steady cost 
 Arrays have one value for each minute of a `Clock`.
 """
 
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -20,7 +21,7 @@ import pyarrow.compute as pc
 
 from diagnosis.harm.loss_rows import NAMES
 from featurestore.array_types import Floats, Mask
-from featurestore.arrow_conversion import to_floats, to_frame, to_mask, to_micros
+from featurestore.arrow_conversion import decode_dictionaries, to_floats, to_frame, to_mask, to_micros
 from featurestore.incidents.history.loss import SOURCE as INCIDENTS
 from featurestore.loss.conditions import Conditions
 from featurestore.loss.traffic import MIN_SLOWDOWN, QUEUEING, Measurements, Traffic, share_of, sum_runs
@@ -28,6 +29,7 @@ from featurestore.numeric.minutes import MinuteIndex
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import SlowRevision
 from featurestore.records.findings import Subject, identify_row
+from featurestore.records.hourly_loss import SERVICES
 from featurestore.records.impact import IMPACT
 from featurestore.schemas import USAGE_COLUMNS
 from pipeline.node_timeline import SETTLED_S
@@ -65,19 +67,22 @@ class _EstimateReader:
     """Spreads one victim's rows of `HOURLY_LOSS` over minutes."""
 
     def __init__(self, cluster: Measurements, traffic: Traffic, conditions: Conditions, loss: pa.Table) -> None:
-        is_cause = pc.field("cause").isin([cause.value for cause in Cause if cause is not Cause.UNEXPLAINED])
-        has_harm = pc.field("last_seen").is_valid() | (pc.field("request_s") > 0)
-        self._loss = loss.filter(is_cause & has_harm)
+        self._loss = loss
         self._cluster = cluster
         self._conditions = conditions
         self._traffic = traffic
-        self._shares = MinuteIndex(self._loss).spread()
+        self._index = MinuteIndex(loss)
+        self._amounts = {name: to_floats(loss[name]) for name in ("request_s", "wait_s", "errors")}
+        self._exits = np.nansum([to_floats(loss[name]) for name in _EXITS], axis=0)
         self._is_incident = to_mask(pc.is_in(self._loss["source"], pa.array([INCIDENTS])))
 
     def read(self) -> dict[Subject, Estimate]:
         groups: dict[Subject, tuple[dict[str, str], Mask]] = {}
-        for key, rows in to_frame(self._loss.select(NAMES)).groupby(NAMES).indices.items():
-            values = list(map(str, np.ravel(np.array(key, object))))
+        keys = zip(*decode_dictionaries(self._loss.select(NAMES)).to_pydict().values(), strict=True)
+        rows_of = defaultdict[tuple[str, ...], list[int]](list)
+        for row, key in enumerate(keys):
+            rows_of[key].append(row)
+        for values, rows in sorted(rows_of.items()):
             subject = identify_row(*values)
             names = dict(zip(NAMES, values, strict=True)) | {"aggressor": subject.aggressor}
             _, is_selected = groups.setdefault(subject, (names, np.zeros(len(self._loss), bool)))
@@ -85,14 +90,17 @@ class _EstimateReader:
         return {subject: self._read_rows(*group) for subject, group in groups.items()}
 
     def _sum(self, column: str, is_selected: Mask) -> Floats:
-        return self._traffic.clock.sum(self._shares, np.where(is_selected, to_floats(self._loss[column]), 0.0))
+        values = self._amounts[column]
+        rows = np.flatnonzero(is_selected & (values > 0))
+        clock = self._traffic.clock
+        return clock.sum(self._index.spread(rows), values) if len(rows) else np.zeros(clock.count)
 
     def _read_rows(self, names: dict[str, str], is_selected: Mask) -> Estimate:
         traffic = self._traffic
         clock = traffic.clock
         of_incidents = is_selected & self._is_incident
         of_fits = is_selected & ~self._is_incident
-        lacks_latency = ~(to_floats(self._loss["request_s"]) > 0)
+        lacks_latency = ~(self._amounts["request_s"] > 0)
         # An incident knows only its total, which is spread as the measured delay is.
         total_s = self._sum("request_s", of_incidents)
         is_during = clock.extend(total_s) > 0
@@ -102,7 +110,7 @@ class _EstimateReader:
         # An incident compares with its own start, which can be calmer than usual.
         if names["resource"] == "cpu" and traffic.wait_s.any():
             acute_wait_s = np.minimum(acute_wait_s, self._conditions.added_wait_s)
-        exit_counts = np.sum([np.nan_to_num(to_floats(self._loss[name])) for name in _EXITS], axis=0) * is_selected
+        exit_counts = self._exits * is_selected
         exit_s = to_micros(self._loss["last_seen"])[exit_counts > 0] / 1e6
         exits = clock.sum(clock.spread(exit_s, np.zeros(len(exit_s))), exit_counts[exit_counts > 0])
         # A pod counts as waiting from its exit until its successor has settled.
@@ -134,13 +142,20 @@ class _EstimateReader:
         return traffic.clock.extend(share_of(_subtract_usual(traffic, usage, traffic.pod_s), usage))
 
 
+def select_estimates(loss: pa.Table) -> pa.Table:
+    """Return the rows of `HOURLY_LOSS` in which an incident or a fit has found harm from a cause."""
+    is_cause = pc.field("cause").isin([cause.value for cause in Cause if cause is not Cause.UNEXPLAINED])
+    has_harm = pc.field("last_seen").is_valid() | (pc.field("request_s") > 0)
+    return loss.filter(is_cause & has_harm & (pc.field("source") != SERVICES))
+
+
 def _subtract_usual(traffic: Traffic, total: Floats, weight: Floats) -> Floats:
     return np.maximum(total - weight * traffic.usual_level.find(total, weight), 0.0)
 
 
 def _estimate_rollout(workload: str, traffic: Traffic, revisions: Sequence[SlowRevision]) -> Estimate:
     """Return the typical delay of the requests that slow revisions served."""
-    start_s = to_micros(traffic.windows["time"]) / 1e6
+    start_s = traffic.starts / 1e6
     pods = to_frame(traffic.windows.select(["pod"]))["pod"]
     hashes = pods.map({pod: read_template_hash(pod) for pod in pods.dropna().unique()})
     added_s = np.zeros(len(pods))
@@ -166,7 +181,7 @@ class Causes:
         workload: Its name.
         cluster: The windows of the cluster.
         traffic: Its measurements.
-        loss: Its rows of `HOURLY_LOSS` from incidents and fits.
+        loss: Its rows of `select_estimates`.
         revisions: Its slow revisions.
     """
 

@@ -18,6 +18,7 @@ from scipy.spatial import KDTree
 
 from featurestore.arrow_conversion import to_floats, to_frame, to_micros
 from featurestore.incidents.history.claims import ClaimedTime, mark_windows
+from featurestore.loss.traffic import group_rows
 from featurestore.numeric.latency import is_plausible_latency
 from featurestore.records.finding_parts import SlowRevision
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
@@ -45,6 +46,9 @@ _CPU_WAITS: Final = ["cpu_pressure", "throttled_ratio"]
 _OTHER_WAITS: Final = ["io_pressure", "memory_pressure", "node_steal_ratio"]
 #: Such waiting is the revision's own effect if it adds this share of the old latency in CPU time.
 _LARGE_CPU_SHARE: Final = 0.5
+_LATENCY_COLUMNS: Final = ["time", "seconds", "workload", "pod", "requests", "latency_sum_s"]
+_CONDITIONS: Final = ["node", "node_type", "node_cpu_cores", "cpu_cores", "cpu_request_cores"]
+_COLUMNS: Final = [*_LATENCY_COLUMNS, *_CONDITIONS, *_CPU_WAITS, *_OTHER_WAITS]
 
 
 def find_slow_revisions(
@@ -59,8 +63,8 @@ def find_slow_revisions(
     """
     start_s = to_micros(windows["time"]) / 1e6
     reach_s = SlowRevision.COMPARED.total_seconds()
-    rows_of = to_frame(windows.select(["workload"])).groupby("workload", observed=True).indices
-    windows = windows.combine_chunks()  # Otherwise each take() would do this.
+    rows_of = group_rows(windows, "workload")
+    windows = windows.select(_COLUMNS).combine_chunks()  # Otherwise each take() would combine them.
     serving = _list_serving_pods(windows)
     rollouts_of = {
         str(name): list_rollouts(zip(pods["pod"], pods["start_s"], pods["end_s"], strict=True))
@@ -70,7 +74,7 @@ def find_slow_revisions(
     for workload, rollouts in rollouts_of.items():
         if not rollouts or is_batch(workload):
             continue
-        own = _read_latencies(windows.take(np.asarray(rows_of[workload])))
+        own = _read_latencies(windows.select(_LATENCY_COLUMNS).take(rows_of[workload]))
         limit_s = math.inf  # The start of the next slow revision
         for rollout in reversed(rollouts):
             if not _has_step(own, rollout):
@@ -259,8 +263,7 @@ class _Others:
 
         The workload's callers do not count. Neither do services that have a known reason, or their callers.
         """
-        columns = ["time", "seconds", "workload", "pod", "requests", "latency_sum_s"]
-        rows = _read_latencies(self.windows.select(columns))
+        rows = _read_latencies(self.windows.select(_LATENCY_COLUMNS))
         rows = rows[~rows["workload"].isin(_list_callers([workload], self.calls))]
         fastest = rows.groupby(["workload", "start_s"])["log_latency"].min().reset_index()
         is_before = fastest["start_s"] < rollout.start_s

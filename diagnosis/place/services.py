@@ -12,7 +12,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from diagnosis.causes.division import Causes
+from diagnosis.causes.division import Causes, select_estimates
 from featurestore.array_types import Floats, Mask
 from featurestore.loss.calls import Call, CallGraph, Calls, CallTimes, sum_calls
 from featurestore.loss.conditions import Conditions
@@ -21,7 +21,7 @@ from featurestore.numeric.coincidence import MIN_AGREEMENT, coincides, measure_a
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import SlowRevision
 from featurestore.records.findings import Subject, identify_slow_callee
-from featurestore.records.hourly_loss import SERVICES, floor_hour
+from featurestore.records.hourly_loss import floor_hour
 from featurestore.records.impact import IMPACT
 
 
@@ -193,8 +193,7 @@ def divide_delays(
         revisions: The slow revisions.
         min_z: The standard errors from which the rise of a call is clear.
     """
-    is_estimate = (pc.field("source") != SERVICES) & (pc.field("hour") >= floor_hour(cluster.clock.start))
-    loss = loss.filter(is_estimate).combine_chunks()
+    loss = select_estimates(loss.filter(pc.field("hour") >= floor_hour(cluster.clock.start))).combine_chunks()
     loss_of = group_rows(loss, "victim")
     revisions_of = defaultdict(list)
     for revision in revisions:

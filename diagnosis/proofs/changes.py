@@ -78,7 +78,7 @@ def find_changes(
         workloads: The workloads of interest.
         earlier: Their settings before the first window, as far as they are known.
     """
-    all_times = np.unique(to_micros(cluster.windows["time"]))
+    all_times = np.sort(to_micros(pa.chunked_array([cluster.windows["time"].unique()])))
     node_lives = _list_node_lives(cluster.windows)
     first = from_micros(int(all_times[0]))
     new_nodes = node_lives.loc[node_lives["min"] > first + _ABSENCE, "min"]
@@ -89,7 +89,7 @@ def find_changes(
     settings = {}
     for name in cluster.workloads.intersection(workloads):
         traffic = cluster.read_traffic(name)
-        times, slot = np.unique(to_micros(traffic.windows["time"]), return_inverse=True)
+        times, slot = traffic.steps
         states = dict(_read_templates(traffic, times, slot))
         # Each run of batch work is placed again. The same holds for a workload that is often scaled to zero.
         missed = np.diff(np.searchsorted(all_times, times), prepend=-1) - 1
@@ -110,7 +110,7 @@ def _list_node_lives(windows: pa.Table) -> pd.DataFrame:
 
 def _find_removal(name: str, traffic: Traffic, node_lives: pd.DataFrame) -> Iterator[KnownChange]:
     """Yield the end of a workload's pods if its last node has gone on reporting. A Job or a bare pod just ends."""
-    last = traffic.windows.sort_by("time").slice(len(traffic.windows) - 1).to_pylist()[0]
+    last = traffic.windows.select(["time", "seconds", "node"]).slice(traffic.starts.argmax(), 1).to_pylist()[0]
     end = last["time"] + timedelta(seconds=last["seconds"])
     is_replicated = WorkloadName.parse(name).kind in ("deployment", "statefulset", "daemonset")
     if is_replicated and node_lives["max"].get(last["node"], end) > end + _ABSENCE:

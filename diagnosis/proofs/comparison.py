@@ -14,14 +14,13 @@ from typing import Final, NamedTuple
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from diagnosis.facts.circumstances import AT_WORK, MIN_WINDOWS, UNEXPOSED, estimate_mean, find_busy_level
 from diagnosis.harm.course import Course, Span
 from diagnosis.proofs.changes import ROLLOUT, list_roles
 from featurestore.array_types import Floats, Ints, Mask
-from featurestore.arrow_conversion import to_codes, to_floats, to_micros
+from featurestore.arrow_conversion import to_codes, to_floats, to_mask, to_micros
 from featurestore.loss.traffic import Measurements, Traffic, share_of, sum_runs
 from featurestore.microseconds import from_micros
 from featurestore.microseconds import to_micros as time_to_micros
@@ -70,7 +69,7 @@ class FixTest:
     Attributes:
         finding: The finding.
         course: When it did harm.
-        loss: Its rows of `HOURLY_LOSS`.
+        loss: Its rows of `HOURLY_LOSS` that have any harm.
         callers: The delay that confirmed callers have inherited from it.
         cluster: The windows.
         incidents: All incidents of the victim and of the culprit, whatever their cause.
@@ -200,14 +199,14 @@ class FixTest:
     def _victim(self) -> Traffic:
         return self.read_traffic(self.finding.victim)
 
-    @cached_property
+    @property
     def _times(self) -> Ints:
-        return np.unique(to_micros(self._victim.windows["time"]))
+        return self._victim.steps[0]
 
-    @cached_property
+    @property
     def _step(self) -> Ints:
         """The step of each of the victim's windows."""
-        return np.searchsorted(self._times, to_micros(self._victim.windows["time"]))
+        return self._victim.steps[1]
 
     @cached_property
     def _seconds(self) -> Floats:
@@ -234,11 +233,11 @@ class FixTest:
     @cached_property
     def _places(self) -> _Places:
         culprit = self.read_traffic(self._culprit)
-        place, first, position = np.unique(culprit.read("place"), return_index=True, return_inverse=True)
+        place, first, position = np.unique(culprit.places, return_index=True, return_inverse=True)
         limit = culprit.read(_LIMITS.get(self._column, ""))
         return _Places(
-            place.astype(np.int64),
-            to_micros(culprit.windows["time"])[first],
+            place,
+            culprit.starts[first],
             np.bincount(position, culprit.read(self._column), len(place)).astype(np.float64),
             np.bincount(position, np.where(limit > 0, limit, np.inf), len(place)).astype(np.float64),
         )
@@ -246,7 +245,7 @@ class FixTest:
     @cached_property
     def _nearby(self) -> Floats:
         """The culprit's usage on the node of each of the victim's windows."""
-        place = self._victim.read("place")
+        place = self._victim.places
         usage = np.append(self._places.usage, 0.0)[np.searchsorted(self._places.place, place)]
         return np.where(np.isin(place, self._places.place), usage, 0.0)
 
@@ -255,7 +254,7 @@ class FixTest:
         """The usage of all pods on the node of each of the victim's windows."""
         if self._column == "cpu_cores":
             return self._victim.read("node_usage_cores")
-        return self.cluster.sum_by_place(self._column)[self._victim.read("place").astype(np.int64)]
+        return self.cluster.sum_by_place(self._column)[self._victim.places]
 
     @cached_property
     def _load(self) -> Floats:
@@ -264,7 +263,7 @@ class FixTest:
         if crowd:
             load = np.zeros(len(self._times))
             for member in map(self.read_traffic, crowd):
-                times = to_micros(member.windows["time"])
+                times = member.starts
                 is_shared = np.isin(times, self._times)
                 usage = np.nan_to_num(member.read(self._column))[is_shared]
                 load += np.bincount(np.searchsorted(self._times, times[is_shared]), usage, len(load))
@@ -281,8 +280,8 @@ class FixTest:
         spans = [(each.start, each.last_seen) for each in self.course.occurrences]
         if self.finding.disruptions:
             spans = [(start - ROLLOUT / 2, end) for start, end in spans]
-        rows = self.loss.filter(pc.field("last_seen").is_valid() & pc.field("minutes").is_valid())
-        shares = MinuteIndex(rows).spread()
+        index = MinuteIndex(self.loss)
+        shares = index.spread(np.flatnonzero(index.is_exact))
         is_typical = 2 * shares.share * np.bincount(shares.row)[shares.row] >= 1
         minutes = np.unique(shares.minute[is_typical])
         if not (len(minutes) or spans):
@@ -303,7 +302,7 @@ class FixTest:
             is_exposed = on_node if (on_node & is_inside[self._step]).any() else np.ones_like(on_node)
             return _Trial(is_present, is_exposed & ~self._is_confounded, is_inside[self._step] & ~is_exposed)
         at_work = self._places.place[self._flag_at_work(before.load, is_inside, is_restrained=is_restrained)]
-        is_exposed = np.isin(self._victim.read("place"), at_work) & ~self._is_confounded
+        is_exposed = np.isin(self._victim.places, at_work) & ~self._is_confounded
         is_unexposed = (self._nearby <= UNEXPOSED * before.load) & ~is_exposed
         return _Trial(is_inside & (self._sum(is_exposed) > 0), is_exposed, is_unexposed & is_inside[self._step])
 
@@ -323,9 +322,7 @@ class FixTest:
         is_nowhere = np.zeros(len(self._step), bool)
         if change.kind is ChangeKind.REMOVAL:
             return _Trial(is_after.copy(), is_nowhere, is_nowhere), True
-        is_together = (
-            self._sum(np.isin(self._victim.read("place"), self._places.place)) > 0 if self._culprit else None
-        )
+        is_together = self._sum(np.isin(self._victim.places, self._places.place)) > 0 if self._culprit else None
         is_running = is_after & np.isin(self._times, self._places.time) if self._culprit else is_after
         has_parted = is_together is not None and has_moved and not is_together[is_running][-1:].any()
         may_be_apart = bool(self._culprit) and (change.keeps_apart or has_parted)
@@ -343,9 +340,10 @@ class FixTest:
         if not before.levels:
             tested = tested & self._flag_complete(is_after)
         # An incident shows that the trigger was present, even with a lower load.
-        for occurrence in self.course.occurrences if before.levels else ():
+        later = [each for each in self.course.occurrences if each.start >= change.at]
+        for occurrence in later if before.levels else ():
             during = is_after & self._select_spans([(occurrence.start, occurrence.last_seen)])
-            if occurrence.start >= change.at and not (during & tested).any():
+            if not (during & tested).any():
                 tested = tested | during
                 trial.is_exposed[during[self._step] & self._flag_nodes([occurrence.node])] = True
         if tested.any():
@@ -376,11 +374,13 @@ class FixTest:
             harms = {harm for each in incident.victims if each.workload == self.finding.victim for harm in each.harm}
             if is_later and not (is_measurable and harms <= {HarmKind.LATENCY, HarmKind.WAITING}):
                 return True
-        rows = self.loss.filter(pc.field("last_seen") > change.at + ROLLOUT)
+        rows = self.loss
+        is_after = to_micros(rows["last_seen"]) > time_to_micros(change.at + ROLLOUT)
         if is_measurable:
-            return bool((to_floats(rows["errors"]) > 0).any()) and not self.course.occurrences
+            return bool((to_floats(rows["errors"])[is_after] > 0).any()) and not self.course.occurrences
         # A fit dates its harm only by the hour.
-        return len(rows.filter(pc.field("is_measured").is_null() | (pc.field("hour") >= change.at))) > 0
+        is_dated = to_mask(rows["is_measured"].is_null()) | (to_micros(rows["hour"]) >= time_to_micros(change.at))
+        return bool((is_after & is_dated).any())
 
     def _raises_doubt(self, incident: Incident, before: Reference | None) -> bool:
         if incident.kind is not self.finding.kind or incident.id in self.finding.incidents:
@@ -478,7 +478,7 @@ class FixTest:
     def _measure_caller(self, caller: Dependency, trial: _Trial, earlier: Level | None = None) -> Level | None:
         """Measure a caller's latency in the same steps. Most of its earlier delay must have been inherited."""
         traffic = self.read_traffic(caller.victim)
-        times = to_micros(traffic.windows["time"])
+        times = traffic.starts
         is_calm = (self._sum(~trial.is_control) == 0) & ~trial.tested
         control = np.isin(times, self._times[is_calm]) & (_flag_usual(traffic))
         compared = np.isin(times, self._times[trial.tested])
@@ -511,7 +511,7 @@ class FixTest:
         return max(MIN_WINDOWS, round(_TEST.seconds / self._seconds[-1]))
 
     def _sum(self, values: Floats | Mask) -> Floats:
-        return np.bincount(self._step, np.nan_to_num(values), len(self._times)).astype(np.float64)
+        return np.bincount(self._step, np.where(np.isnan(values), 0.0, values), len(self._times)).astype(np.float64)
 
     def _select_steps(self, since: datetime | None, until: datetime | None) -> Mask:
         first, stop = (time_to_micros(at) if at else bound for at, bound in ((since, -math.inf), (until, math.inf)))
@@ -520,10 +520,11 @@ class FixTest:
     def _select_spans(self, spans: Sequence[Span]) -> Mask:
         """Flag the steps that touch any of some spans."""
         bounds = np.array([[time_to_micros(at) for at in span] for span in spans], np.int64).reshape(-1, 2)
-        edges = np.zeros(len(self._times) + 1)
-        np.add.at(edges, np.searchsorted(self._times + 1e6 * self._seconds, bounds[:, 0], "right"), 1)
-        np.add.at(edges, np.searchsorted(self._times, bounds[:, 1]), -1)
-        return np.asarray(np.cumsum(edges[:-1]) > 0)
+        starts = np.searchsorted(self._times + 1e6 * self._seconds, bounds[:, 0], "right")
+        is_selected = np.zeros(len(self._times), bool)
+        for start, stop in zip(starts, np.searchsorted(self._times, bounds[:, 1]), strict=True):
+            is_selected[start:stop] = True
+        return is_selected
 
     def _flag_nodes(self, nodes: Sequence[str]) -> Mask:
         return np.asarray(to_codes(self._victim.windows["node"], pa.array(filter(None, nodes), pa.string())) >= 0)
@@ -550,7 +551,7 @@ def _measure(
 ) -> Level | None:
     """Compare two sets of windows. If the `control` has too few, the `usual` value stands for it."""
     total, weight = _read_signal(traffic, signal)
-    times = to_micros(traffic.windows["time"])
+    times = traffic.starts
     value, calm = (estimate_mean(times[rows], total[rows], weight[rows]) for rows in (compared, control))
     if calm:
         usual = calm.value

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from datetime import datetime
 from functools import cached_property
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -10,7 +11,15 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.array_types import Floats, Ints, Mask
-from featurestore.arrow_conversion import factorize_rows, to_codes, to_floats, to_frame, to_micros, unique_strings
+from featurestore.arrow_conversion import (
+    factorize,
+    factorize_rows,
+    to_codes,
+    to_floats,
+    to_ints,
+    to_micros,
+    unique_strings,
+)
 from featurestore.loss.usual_level import UsualLevel
 from featurestore.numeric.latency import is_plausible_latency
 from featurestore.numeric.minutes import MINUTES_PER_HOUR, MinuteShares, spread_evenly, to_minute
@@ -29,12 +38,26 @@ _MIN_FAILURES: Final = 5
 
 def group_rows(table: pa.Table, column: str) -> defaultdict[str, Ints]:
     """Return the positions of the rows with each value of a column. Any other value has none."""
-    groups = to_frame(table.select([column])).groupby(column).indices
-    return defaultdict(lambda: np.zeros(0, np.int64), {str(name): np.asarray(rows) for name, rows in groups.items()})
+    names = unique_strings(table[column])
+    codes = to_codes(table[column], names)
+    order = np.argsort(codes, kind="stable")
+    _, *groups = np.split(order, np.searchsorted(codes[order], np.arange(len(names))))  # The first has the nulls.
+    return defaultdict(lambda: np.zeros(0, np.int64), zip(names.to_pylist(), groups, strict=True))
 
 
 def _read_column(windows: pa.Table, column: str) -> Floats:
-    return to_floats(windows[column]) if column in windows.column_names else np.full(len(windows), np.nan)
+    position = windows.schema.get_field_index(column)
+    return to_floats(windows[position]) if position >= 0 else np.full(len(windows), np.nan)
+
+
+def sort_by_workload(windows: pa.Table) -> pa.Table:
+    """Make the windows of each workload consecutive, in their order. Sorting them again copies nothing."""
+    workload = to_codes(windows["workload"], unique_strings(windows["workload"]))
+    if (np.diff(workload) >= 0).all():
+        return windows.combine_chunks()
+    order = pa.array(np.argsort(workload, kind="stable"))
+    columns = [each if each.null_count == len(each) else each.take(order) for each in windows.columns]
+    return pa.table(columns, schema=windows.schema).combine_chunks()
 
 
 def share_of(part: Floats, whole: Floats) -> Floats:
@@ -95,7 +118,7 @@ class Clock:
 
     def sum(self, shares: MinuteShares, values: Floats) -> Floats:
         """Sum the finite values of some rows by minute."""
-        return shares.sum_by_minute(np.where(np.isfinite(values), values, 0.0), self.first, self.count)
+        return shares.sum_by_minute(values, self.first, self.count)
 
     def select(self, period: Period) -> Mask:
         """Flag the minutes that a period touches."""
@@ -144,10 +167,6 @@ class Traffic:
     Attributes:
         clock: The minutes.
         windows: Its rows of `Measurements.windows`.
-        requests: The requests that have a latency.
-        latency_s: Their total latency.
-        row_requests: Those of each window.
-        has_own_latency: Whether its pods have measured any of that.
 
     Args:
         clock: The minutes.
@@ -158,14 +177,7 @@ class Traffic:
     def __init__(self, clock: Clock, windows: pa.Table, of_callers: tuple[Floats, Floats] | None = None) -> None:
         self.clock = clock
         self.windows = windows
-        self._shares = clock.spread_windows(windows)
-        has_latency = is_plausible_latency(self.read("requests"), self.read("latency_sum_s"))
-        self.row_requests = np.where(has_latency, self.read("requests"), 0.0)
-        self.has_own_latency = bool(has_latency.any())
-        self.requests = self.sum(self.row_requests)
-        self.latency_s = self.sum(np.where(has_latency, self.read("latency_sum_s"), 0.0))
-        if of_callers and not self.has_own_latency:
-            self.requests, self.latency_s = of_callers
+        self._of_callers = of_callers
 
     def read(self, column: str) -> Floats:
         """Return a column of the windows. A missing one is NaN."""
@@ -177,12 +189,56 @@ class Traffic:
 
     def look_up(self, values: Floats) -> Floats:
         """Return the value of the minute in which each window starts."""
-        minute = to_micros(self.windows["time"]) // 60_000_000 - self.clock.first
+        minute = self.starts // 60_000_000 - self.clock.first
         return np.asarray(values[minute.clip(0, self.clock.count - 1)])
 
     def compare(self, total: Floats, weight: Floats) -> Level:
         """Add the usual value to a measurement."""
         return Level(total, weight, self.usual_level.find(total, weight))
+
+    @cached_property
+    def starts(self) -> Ints:
+        """The start of each window in epoch microseconds."""
+        return to_micros(self.windows["time"])
+
+    @cached_property
+    def steps(self) -> tuple[Ints, Ints]:
+        """The distinct `starts` in order, and each window's position among them."""
+        return factorize(self.starts)
+
+    @cached_property
+    def places(self) -> Ints:
+        """The ``place`` of each window."""
+        return to_ints(self.windows["place"], -1)
+
+    @cached_property
+    def _shares(self) -> MinuteShares:
+        return self.clock.spread(self.starts / 1e6, self.read("seconds"))
+
+    @cached_property
+    def row_requests(self) -> Floats:
+        """The requests of each window that have a latency."""
+        requests = self.read("requests")
+        return np.where(is_plausible_latency(requests, self.read("latency_sum_s")), requests, 0.0)
+
+    @property
+    def has_own_latency(self) -> bool:
+        """Whether its pods have measured any latency."""
+        return bool(self.row_requests.any())
+
+    @cached_property
+    def requests(self) -> Floats:
+        """The requests that have a latency."""
+        if self._of_callers and not self.has_own_latency:
+            return self._of_callers[0]
+        return self.sum(self.row_requests)
+
+    @cached_property
+    def latency_s(self) -> Floats:
+        """Their total latency."""
+        if self._of_callers and not self.has_own_latency:
+            return self._of_callers[1]
+        return self.sum(np.where(self.row_requests > 0, self.read("latency_sum_s"), 0.0))
 
     @cached_property
     def usual_level(self) -> UsualLevel:
@@ -260,19 +316,23 @@ class Measurements:
     """The windows of a cluster, by workload.
 
     Attributes:
-        windows: Rows of `pipeline.schemas.WINDOWS`. Each also has a `place`, which numbers the combinations of time
-            and node, and `node_usage_cores`, the CPU usage there. Rows without a workload count towards that usage.
+        windows: Rows of `pipeline.schemas.WINDOWS`, sorted by workload. Each also has a `place`, which numbers the
+            combinations of time and node, and `node_usage_cores`, the CPU usage there. Rows without a workload count
+            towards that usage.
     """
 
     def __init__(self, windows: pa.Table) -> None:
-        windows = windows.combine_chunks()  # Otherwise each take() would do this.
+        windows = sort_by_workload(windows)
         node = to_codes(windows["node"], unique_strings(windows["node"]))
         _, place = factorize_rows(to_micros(windows["time"]), node)
         of_pods = np.bincount(place, np.nan_to_num(_read_column(windows, "cpu_cores")))[place]
         usage = np.fmax(of_pods, _read_column(windows, "node_busy_ratio") * _read_column(windows, "node_cpu_cores"))
         self.windows = windows.append_column("place", pa.array(place))
         self.windows = self.windows.append_column("node_usage_cores", pa.array(usage))
-        self._rows_of = group_rows(windows, "workload")
+        self._places = place
+        names = unique_strings(windows["workload"])
+        bounds = np.searchsorted(to_codes(windows["workload"], names), np.arange(len(names) + 1)).tolist()
+        self._rows_of = dict(zip(names.to_pylist(), pairwise(bounds), strict=True))
         self.workloads = frozenset(self._rows_of)
 
     @cached_property
@@ -282,15 +342,16 @@ class Measurements:
 
     def read_traffic(self, workload: str, of_callers: tuple[Floats, Floats] | None = None) -> Traffic:
         """Return the `Traffic` of a workload, which may have no windows."""
-        return Traffic(self.clock, self.windows.take(self._rows_of[workload]), of_callers)
+        first, stop = self._rows_of.get(workload, (0, 0))
+        return Traffic(self.clock, self.windows[first:stop], of_callers)
 
     def sum_by_place(self, column: str) -> Floats:
         """Return the sum of a column over all pods of each place."""
         values = np.nan_to_num(_read_column(self.windows, column))
-        return np.bincount(self.windows["place"].to_numpy(), values).astype(np.float64)
+        return np.bincount(self._places, values).astype(np.float64)
 
     def measure_nearby(self, workload: str, column: str, victim: Traffic) -> Floats:
         """Return a workload's usage on the nodes of a victim, summed over its pods and their time."""
         traffic = self.read_traffic(workload)
-        is_nearby = np.isin(traffic.read("place"), victim.read("place"))
+        is_nearby = np.isin(traffic.places, victim.places)
         return traffic.sum(traffic.read(column) * traffic.read("seconds") * is_nearby)

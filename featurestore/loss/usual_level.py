@@ -50,7 +50,9 @@ class UsualLevel:
         if not total.any():
             return np.zeros(len(total))
         means = np.where(self._is_harm, np.nan, self._average_blocks(total, count))
-        usual = pd.Series(self._find_quantile(means, DAY, self._quantile)).ffill().fillna(0.0).to_numpy()
+        levels = self._find_quantile(means, DAY, self._quantile)
+        last_known = np.maximum.accumulate(np.arange(len(levels)) * ~np.isnan(levels))
+        usual = np.nan_to_num(levels[last_known])
         blocks_per_hour = MINUTES_PER_HOUR // self._length
         return np.repeat(usual[blocks_per_hour - 1 :: blocks_per_hour], MINUTES_PER_HOUR)
 

@@ -27,11 +27,11 @@ class MinuteShares(NamedTuple):
     share: Floats
 
     def sum_by_minute(self, values: Floats, first: int, count: int) -> Floats:
-        """Spread one value of each row over `count` minutes from the `first` on. NaN counts as 0."""
+        """Spread one value of each row over `count` minutes from the `first` on. Only finite values count."""
         position = self.minute - first
-        is_inside = (position >= 0) & (position < count)
-        amounts = np.nan_to_num(values[self.row]) * self.share
-        return np.bincount(position[is_inside], amounts[is_inside], count).astype(np.float64)
+        amounts = values[self.row] * self.share
+        is_counted = (position >= 0) & (position < count) & np.isfinite(amounts)
+        return np.bincount(position[is_counted], amounts[is_counted], count).astype(np.float64)
 
 
 def to_minute(at: datetime) -> int:

@@ -10,7 +10,7 @@ import shutil
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
@@ -239,10 +239,7 @@ class Store:
             CorruptFileError: If the file is damaged.
             TemporaryError: If the file is still locked when the deadline passes.
         """
-        if prepared is not None:
-            return self._transact(prepared, work, read_only=False)
-        with self._connection() as con:
-            return self._transact(con, work, read_only=False)
+        return self._transact(prepared or self._con, work, read_only=False)
 
     def write_each(self, works: Iterable[Callable[[DuckDBPyConnection], object]]) -> None:
         """Run each function in its own transaction, pausing in between so that other processes get the lock."""
@@ -255,8 +252,7 @@ class Store:
 
         `work` must return values or Arrow tables, not relations or cursors, because the file is closed afterwards.
         """
-        with self._connection() as con:
-            return self._transact(con, work, read_only=True)
+        return self._transact(self._con, work, read_only=True)
 
     def verify(self) -> None:
         """Read all stored data to find damage, one table per transaction. Raises like `write`."""
@@ -290,12 +286,13 @@ class Store:
             clone._con = con
             yield clone
 
-    def _connection(self) -> AbstractContextManager[DuckDBPyConnection]:
-        return staging_connection(self.spill_directory) if self._con is None else nullcontext(self._con)
-
-    def _transact(self, con: DuckDBPyConnection, work: Callable[[DuckDBPyConnection], T], *, read_only: bool) -> T:
+    def _transact(
+        self, prepared: DuckDBPyConnection | None, work: Callable[[DuckDBPyConnection], T], *, read_only: bool
+    ) -> T:
         until = time.monotonic() + self.deadline.total_seconds()
-        with self._thread_lock(until):
+        # The lock comes first, so that waiting threads do not each create a staging database.
+        connection = staging_connection(self.spill_directory) if prepared is None else nullcontext(prepared)
+        with self._thread_lock(until), connection as con:
             try:
                 if not self.path.exists():
                     with suppress(OSError):  # A journal would belong to a file that was moved away.

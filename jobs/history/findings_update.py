@@ -27,6 +27,7 @@ from diagnosis.problems.alerts import AlertOptions
 from diagnosis.problems.model_plots import save_plots
 from diagnosis.team_access.namespaces import map_function_teams
 from featurestore.incidents.history.claims import list_claims
+from featurestore.loss.traffic import sort_by_workload
 from featurestore.loss.usual_level import REACH
 from featurestore.records.finding_parts import SlowRevision
 from featurestore.records.findings import Findings, NoisyNeighbour, SlowRollout
@@ -181,7 +182,7 @@ def assess_store(
         # A slowdown shows only after an hour, and a revision after it has been compared.
         since = max(newest.since, since - SlowRevision.COMPARED)
         read = Period(max(newest.since, floor_hour(since - REACH)), newest.until)
-    windows = window_queries.read_windows(store, cluster, read) if read else WINDOWS.empty_table()
+    windows = sort_by_workload(window_queries.read_windows(store, cluster, read)) if read else WINDOWS.empty_table()
     if period := _extend_period(evidence.period, newest, length):
         # The snapshot has only the newest incidents, and single hours for only a month. A fix can be older.
         incidents = store.read(lambda con: incident_queries.read_incidents(con, cluster, period.until - RETENTION))

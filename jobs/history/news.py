@@ -30,13 +30,14 @@ def find_news(store: Store, cluster: str, collected: Period) -> datetime | None:
         cluster: The cluster's name.
         collected: The period of those, which is long after late samples.
     """
-    report = store.read(lambda con: findings_table.read_report(con, cluster))
+    report, memory = store.read(
+        lambda con: (findings_table.read_report(con, cluster), memory_tables.read_memory(con, cluster))
+    )
     if report is None or report.until is None:
         return collected.since
     until = report.until
     since = min(collected.since, until)
     newest = Period(until - ROLLOUT, collected.until)
-    memory = store.read(lambda con: memory_tables.read_memory(con, cluster))
     incidents = store.read(lambda con: incident_queries.read_incidents(con, cluster, since))
     has_news = (
         collected.until + ROLLOUT - until >= MAX_AGE  # Collections are not exactly evenly spaced.

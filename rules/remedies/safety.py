@@ -428,16 +428,11 @@ def replicas_stay_spread(change: Transition) -> None:
     workload = change.workload
     if is_batch(workload) or change.evicted_from or change.is_pooling or not change.cluster.pods_of(workload):
         return
-    references = [change.cluster]
-    if not change.placement:  # A plain restart can cost some spread too, which is not the fault of a request.
-        references += roll_out(change.cluster, workload, change.old_pod)
-    nodes, zones = np.min([each.count_spread(workload) for each in references], axis=0)
-    for result in change.results:
-        new_nodes, new_zones = result.count_spread(workload)
-        if new_nodes < MIN_SPREAD * nodes:
-            raise Blocked(f"the replicas of {workload} would be spread over too few nodes")
-        if new_zones < zones:
-            raise Blocked(f"the replicas of {workload} would be spread over too few zones")
+    lost = _find_lost_spread(change, [change.cluster])
+    if lost and not change.placement:  # A plain restart can cost some spread too, which is not a request's fault.
+        lost = _find_lost_spread(change, [change.cluster, *roll_out(change.cluster, workload, change.old_pod)])
+    if lost:
+        raise Blocked(f"the replicas of {workload} would be spread over too few {lost}")
 
 
 def aggressor_gains_no_cpu(change: Transition) -> None:
@@ -559,6 +554,18 @@ _RESTART_RULES: Final = (disruption_budgets_hold, one_replica_keeps_running, pod
 def _is_unready(pod: Json) -> bool:
     conditions = read_mapping(pod, "status").get("conditions") or ()
     return any(each["type"] == "Ready" and each["status"] != "True" for each in conditions)
+
+
+def _find_lost_spread(change: Transition, references: Sequence[Cluster]) -> str:
+    """Return "nodes" or "zones" if a change leaves too few of those, compared with all the references, or else ""."""
+    nodes, zones = np.min([each.count_spread(change.workload) for each in references], axis=0)
+    for result in change.results:
+        new_nodes, new_zones = result.count_spread(change.workload)
+        if new_nodes < MIN_SPREAD * nodes:
+            return "nodes"
+        if new_zones < zones:
+            return "zones"
+    return ""
 
 
 def _list_rivals(change: Transition) -> list[str]:

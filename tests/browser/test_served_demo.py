@@ -157,14 +157,14 @@ def test_an_alert_links_to_the_fix(demo: Demo) -> None:
 
 def test_prints_recommendation_and_ignores_store_variable(demo: Demo) -> None:
     output = demo.output
-    assert output.index("CRITICAL") < output.index(f"Open {demo.url}/") < output.index("A second scan")
+    assert output.index("CRITICAL") < output.index(f"Open {demo.url}/") < output.index("a second scan")
     assert output.index("Affinity for a new pod") < output.index("The web UI is")
     assert not (demo.directory.parent / "real.duckdb").exists()
     assert (demo.directory / "colocation.duckdb").exists()
 
 
 def test_the_terminal_and_the_page_place_the_application_alike(demo: Demo) -> None:
-    clusters = re.findall(r"fwall fits on ([^,]+),", demo.output)
+    clusters = re.findall(r"fwall fits on the cluster ([^,]+),", demo.output)
     assert clusters
     assert f"<span>{', '.join(clusters)}</span>" in httpx.get(f"{demo.url}/v1/pages/requirements", timeout=60).text
 

@@ -185,6 +185,9 @@ class _Rollout:
         self.terminating: list[ScheduledPod] = []
         avoided = [node for name in avoid if name != workload for node in cluster.nodes_of(name)]
         self.is_avoided: Mask = np.isin(nodes.names, avoided)
+        self.has_replica: Mask = np.zeros(len(nodes), bool)
+        self.node_affinity = scores.weigh_node_affinity(nodes, pod)
+        self.soft_taints = scores.count_soft_taints(nodes, self.pod.record.tolerations)
         #: By topology key, the weights with which the running pods' own terms attract the new pod to each node.
         self.attraction = defaultdict[str, Floats](lambda: np.zeros(len(nodes)))
         for group in cluster.state.pods.values():
@@ -282,10 +285,14 @@ class _Rollout:
             self._finish_termination()
         for _ in range(count):
             self._stop(self._choose_pod_to_stop())
-        strategy = read_mapping(self.cluster.controller(self.workload), "spec", "strategy")
-        controller_waits = self.kind == "StatefulSet" or strategy.get("type") == "Recreate"
-        if termination is _Termination.AT_ONCE or controller_waits:
+        if termination is _Termination.AT_ONCE or self._awaits_termination:
             self._finish_termination()
+
+    @cached_property
+    def _awaits_termination(self) -> bool:
+        """Whether the controller starts no pod until the stopped ones are gone."""
+        strategy = read_mapping(self.cluster.controller(self.workload), "spec", "strategy")
+        return self.kind == "StatefulSet" or strategy.get("type") == "Recreate"
 
     def _choose_pod_to_stop(self) -> ScheduledPod:
         """Return the highest ordinal of a StatefulSet, and otherwise a pod on the node with the most replicas."""
@@ -329,15 +336,13 @@ class _Rollout:
             feasible &= False if attachable is None else attachable
         if not feasible.any():
             return False
-        names = self.view.nodes.names
-        has_replica = np.isin(names, [pod.record.node for pod in self.new])
         is_avoided = self.is_avoided
         if self.avoids_itself:
-            is_avoided = is_avoided | has_replica
+            is_avoided = is_avoided | self.has_replica
         total = self._score(feasible)
         total += scores.NEAR_TIE * is_avoided
-        total += 0.5 * (is_avoided | has_replica)
-        self._bind(names[int(total.argmax())])
+        total += 0.5 * (is_avoided | self.has_replica)
+        self._bind(self.view.nodes.names[int(total.argmax())])
         return True
 
     def _bind(self, node: str) -> None:
@@ -349,6 +354,7 @@ class _Rollout:
             manifest["spec"]["volumes"] = previous.manifest["spec"].get("volumes") or []
             pod = pod._replace(raw=msgspec.json.encode(manifest)).with_fields(name=previous.record.name)
         self.new.append(pod)
+        self.has_replica[self.view.nodes.index[node]] = True
         self.view = apply_changes(self.view, EPOCH, Changes(added=(pod.record,)))
         self._count_terms(pod, 1)
 
@@ -369,10 +375,10 @@ class _Rollout:
         return scores.score_nodes(
             feasible,
             free_shares=free_shares,
-            node_affinity=scores.weigh_node_affinity(nodes, self.manifest),
-            soft_taints=scores.count_soft_taints(nodes, self.pod.record.tolerations),
+            node_affinity=self.node_affinity,
+            soft_taints=self.soft_taints,
             spread_cost=self._weigh_spread(feasible),
-            pod_affinity=self._weigh_pod_affinity(),
+            pod_affinity=self._weigh_pod_affinity() if self.attraction or self.pod.preferences else None,
         )
 
     def _weigh_pod_affinity(self) -> Floats:

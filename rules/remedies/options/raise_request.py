@@ -3,7 +3,7 @@
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby
-from typing import Final
+from typing import Final, NamedTuple
 
 from featurestore.records.finding_parts import ActionKind, Change
 from featurestore.records.findings import NoisyNeighbour
@@ -29,6 +29,16 @@ _MAX_LOSS_FOR_ROOM: Final = 0.05
 #: A request of more than one core is at most this multiple of a busy pod's usage.
 _MAX_OVERSIZE: Final = 6
 
+#: Victims with their new requests in cores, in the order in which they change.
+_Requests = tuple[tuple[str, float], ...]
+
+
+class _Attempt(NamedTuple):
+    """The `draft` after some requests, and the `obstacle` to the last of them, or ""."""
+
+    draft: Draft
+    obstacle: str = ""
+
 
 def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | None:
     """Propose the requests that remove the most waiting and that fit."""
@@ -48,8 +58,9 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
     if planned := _read_requests(state, state.list_followed_changes(findings)):
         choices.insert(0, planned)  # The values of a kept fix or of the cluster's plan stay if they are safe.
     options = []
+    attempts: dict[_Requests, _Attempt] = {}
     for requests, _ in groupby(filter(None, choices)):
-        options.append(_build_option(state, requests))
+        options.append(_build_option(state, requests, attempts))
         if not options[-1].rejected and (requests is planned or not options[-1].draft.stalled_workloads):
             break
     if not options:
@@ -102,16 +113,26 @@ def _choose_requests(
     return requests
 
 
-def _build_option(state: PlanState, requests: Mapping[str, float]) -> Option:
-    """Raise those of the requests that the safety rules allow."""
+def _try_request(draft: Draft, victim: str, cores: float) -> _Attempt:
+    try:
+        return _Attempt(set_request(draft, victim, cores))
+    except Blocked as reason:
+        return _Attempt(draft, f"for {victim}, {reason}")
+
+
+def _build_option(state: PlanState, requests: Mapping[str, float], attempts: dict[_Requests, _Attempt]) -> Option:
+    """Raise those of the requests that the safety rules allow. Options that begin alike share their `attempts`."""
     draft = Draft(state)
     raised = {}
     rejected = []
+    so_far: _Requests = ()
     for victim, cores in requests.items():
-        try:
-            draft = set_request(draft, victim, cores)
-        except Blocked as reason:
-            rejected.append(f"for {victim}, {reason}")
+        so_far += ((victim, cores),)
+        if so_far not in attempts:
+            attempts[so_far] = _try_request(draft, victim, cores)
+        draft, obstacle = attempts[so_far]
+        if obstacle:
+            rejected.append(obstacle)
         else:
             raised[victim] = draft.state.request_of(victim)
     helped = [finding for victim in raised for finding in state.list_suffered_by(victim)]

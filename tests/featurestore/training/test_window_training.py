@@ -196,7 +196,8 @@ def test_a_pair_is_remembered_after_sixty_days_apart(settings, store):
     [finding] = read_findings(load_snapshot(settings.store.snapshot), "c1").findings
     assert (finding.last_met, finding.latency_cost_s_per_day) == (BEGIN + 54 * HOUR, 0)
     # Each run of a CronJob is placed again, so this is no change, and six hours are too few to call it quiet.
-    assert select(store, "SELECT state, needs_action FROM findings") == [("not_measured", True)]
+    assert select(store, "SELECT state FROM findings") == [("not_measured",)]
+    assert finding.is_background and not finding.needs_action  # Nobody has felt it in the last week.
 
 
 @pytest.mark.slow
