@@ -41,7 +41,7 @@ def train_model(batches: list[Batch], times: pa.ChunkedArray, **options: Any) ->
         )
         with store.session() as session:
             for batch in batches:
-                ingest(session, CLUSTER, batch, collected=now, overlap=timedelta(0), source=IMPORT_SOURCE)
+                ingest(session, CLUSTER, batch, collected=now, source=IMPORT_SOURCE)
                 search_import(session, CLUSTER, batch)
             Trainer(session, config, CLUSTER, lambda: now + _MARGIN, LocalEngine(processes=False)).train()
             yield session, session.read(lambda con: build_snapshot(con, now))

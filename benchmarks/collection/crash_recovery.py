@@ -4,7 +4,6 @@ import multiprocessing
 import random
 import time
 from dataclasses import dataclass
-from datetime import timedelta
 from pathlib import Path
 
 from benchmarks.collection.activation_pages import NEWEST, write_pages
@@ -108,7 +107,7 @@ def _ingest_batches(store: Store, batches: list[list[Path]], acknowledged: Path,
     acknowledged.with_name("started").touch()
     for number, files in list(enumerate(batches))[first:]:
         batch = Batch("activations", files=tuple(files), watermark=NEWEST)
-        ingest.ingest(store, f"batch{number}", batch, collected=NEWEST, overlap=timedelta(minutes=10))
+        ingest.ingest(store, f"batch{number}", batch, collected=NEWEST)
         if number >= done:
             with acknowledged.open("ab") as log:
                 log.write(b".")

@@ -5,7 +5,6 @@ import os
 import tempfile
 import time
 from collections.abc import Callable
-from datetime import timedelta
 from pathlib import Path
 
 from benchmarks.collection.activation_pages import NEWEST, write_pages
@@ -91,7 +90,7 @@ def _time_call(function: Callable[..., object], *args: object) -> float:
 
 def _ingest(store: Store, files: tuple[Path, ...]) -> ingest.IngestResult:
     batch = Batch("activations", files=files, watermark=NEWEST)
-    return ingest.ingest(store, "bench", batch, collected=NEWEST, overlap=timedelta(minutes=10))
+    return ingest.ingest(store, "bench", batch, collected=NEWEST)
 
 
 def _count_rows(store: Store) -> int:

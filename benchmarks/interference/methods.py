@@ -123,7 +123,7 @@ def train_pair_table(scenario: cluster.Scenario, records: cluster.Records) -> Tr
     with tempfile.TemporaryDirectory() as directory:
         store = Store(Path(directory) / "history.duckdb")
         for name, rows in (("activations", activations), ("profiles", pa.table(declared, PROFILES))):
-            ingest(store, "bench", Batch(name, rows), collected=END, overlap=timedelta(0))
+            ingest(store, "bench", Batch(name, rows), collected=END)
         period = Period(END - timedelta(seconds=seconds + 1), END + timedelta(seconds=1))
         pairs = fit_period(store, "bench", period, TrainingOptions())[1].tables["pairs"]
     position = to_codes(pairs["victim"], pa.array(names)) * functions + to_codes(pairs["aggressor"], pa.array(names))

@@ -8,7 +8,6 @@ import sys
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
@@ -107,7 +106,7 @@ def _measure(rows: pa.Table, names: Sequence[str], slowdown: Floats) -> list[lis
     results = []
     with tempfile.TemporaryDirectory(prefix="slices-") as directory:
         paths = StoreSettings(path=Path(directory, "history.duckdb"))
-        ingest(Store(paths.path), "bench", Batch("activations", rows), collected=END, overlap=timedelta(0))
+        ingest(Store(paths.path), "bench", Batch("activations", rows), collected=END)
         for limit in (len(rows), round(1.1 * len(rows) / N_SLICES)):
             run_training(Settings(store=paths, learn=LearnSettings(activations=limit)), "bench", now=lambda: END)
             results.append(_score(load_snapshot(paths.snapshot)["pairs"], pa.array(names), slowdown))

@@ -14,7 +14,7 @@ import urllib.request
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import closing, contextmanager
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from pathlib import Path
 
 import numpy as np
@@ -138,7 +138,7 @@ def _ingest_history(store: Store, count: int) -> None:
         shifted = pc.add(rows[name], pa.scalar(now - END, pa.duration("us"))).cast(rows.schema.field(name).type)
         rows = rows.set_column(index, rows.schema.field(name), shifted)
     batch = Batch("activations", rows=rows, watermark=now)
-    ingest(store, "bench", batch, collected=now, overlap=timedelta(minutes=10))
+    ingest(store, "bench", batch, collected=now)
 
 
 @contextmanager

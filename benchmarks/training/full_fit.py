@@ -9,7 +9,7 @@ import os
 import shutil
 import tempfile
 import time
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
@@ -88,7 +88,7 @@ def create_store(directory: Path, activations: int, functions: int, nodes: int, 
     store, count = Store(build_settings(directory).store.path), 0
     for rows in histories.generate_history(activations, END, days=days, functions=functions, nodes=nodes):
         batch = Batch("activations", rows=rows, watermark=END)
-        ingest(store, "bench", batch, collected=END, overlap=timedelta(minutes=10), started=END)
+        ingest(store, "bench", batch, collected=END, started=END)
         count += rows.num_rows
     return count
 

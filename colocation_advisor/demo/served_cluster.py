@@ -105,7 +105,7 @@ def store_recording(
     end = recording.until
     collect.run(settings, now=lambda: end, only=("nodes", "placements", "workloads"), clusters=[cluster])
     for batch in (Batch("windows", scan.windows, watermark=end), _build_usage(scan.windows, end)):
-        ingest(store, cluster, batch, collected=end, overlap=timedelta(0), started=end)
+        ingest(store, cluster, batch, collected=end, started=end)
     store.write(lambda con: time_shift.shift_history(con, cluster, shift))
     period = Period(recording.since + shift, end + shift)
     incidents = [time_shift.shift_incident(incident, shift) for incident in scan.findings.incidents]
@@ -120,7 +120,7 @@ def collect_and_learn(recording: ServiceRecording, settings: Settings) -> None:
     now = datetime.now(UTC)
     collect.run(settings, now=lambda: now, only=("disks", "regions"), clusters=[CLUSTER])
     drives = [("drive", node, device, "busy_ratio", now, ratio) for node, device, ratio in _DRIVE_USAGE]
-    ingest(store, CLUSTER, Batch("usage", rows_to_table(USAGE, list(drives))), collected=now, overlap=timedelta(0))
+    ingest(store, CLUSTER, Batch("usage", rows_to_table(USAGE, list(drives))), collected=now)
     publish_snapshot(store, settings.store.snapshot, now)
     start_trial(settings, CLUSTER, "platform", TrialOptions(), now)
     update_trials(settings, now)

@@ -273,8 +273,10 @@ def _outline_baseline(findings: Findings, names: Names, limit: int) -> Section |
         return None
     title = wording.describe_comparison(comparison)
     new = [finding for finding in findings.findings if finding.rank in comparison.new_findings]
-    rows = [_format_new_finding(finding, names) for finding in new]
-    rows += [_format_outcome(outcome, names, findings.until) for outcome in comparison.outcomes]
+    rows = [_format_outcome(outcome, names, findings.until) for outcome in comparison.outcomes]
+    # The verdicts come first, but must not push all new findings out of the table.
+    position = limit - min(len(new), limit // 2)
+    rows[position:position] = [_format_new_finding(finding, names) for finding in new]
     blocks: list[Block] = []
     if rows:
         blocks.append(Table(title, ("Outcome", "Finding", "Result"), rows[:limit], len(rows)))

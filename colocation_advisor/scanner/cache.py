@@ -6,7 +6,7 @@ named after their hash. It holds a store and a small state file, and neither con
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -350,7 +350,7 @@ class Cache:
         return self.store.read(_summarise)
 
     def _ingest(self, batch: Batch) -> None:
-        ingest.ingest(self.store, CLUSTER, batch, collected=self._now, overlap=timedelta(0))
+        ingest.ingest(self.store, CLUSTER, batch, collected=self._now)
 
     def _save_state(self) -> None:
         temporary = self._state_file.with_suffix(".tmp")

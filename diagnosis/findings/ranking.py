@@ -41,6 +41,7 @@ from featurestore.records.findings import (
     Unexplained,
 )
 from featurestore.records.hourly_loss import HOURLY_LOSS
+from featurestore.records.impact import IMPACT
 from featurestore.records.incidents import HarmKind, Incident, IncidentVictim, ResourceKind, rank_harm
 from featurestore.records.load_curves import follows_load, read_curves
 from featurestore.records.verdicts import PairStatus, Reason, Signal, Verdict
@@ -63,9 +64,6 @@ from pipeline.latency_families import is_metrics_server
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Period
 from pipeline.workload_names import WorkloadName
-
-#: Smaller slowdowns on other nodes are not mentioned.
-MIN_REMOTE_SLOWDOWN: Final = 0.05
 
 NO_CALLS_NOTE: Final = (
     "Without metrics of calls, the advisor cannot see which workloads call each other. Before you separate two"
@@ -403,7 +401,7 @@ def _list_saturated(incidents: Iterable[Incident]) -> dict[str, set[str]]:
 def _describe_neighbour(row: Mapping[str, Any], saturated: set[str]) -> NoisyNeighbour:
     """Copy the columns that a `NoisyNeighbour` has. A null leaves the field's default."""
     fields = {name: row[name] for name in NoisyNeighbour.__struct_fields__ if row.get(name) is not None}
-    if fields.get("remote_slowdown", 0.0) < MIN_REMOTE_SLOWDOWN:
+    if fields.get("remote_slowdown", 0.0) < IMPACT.info:
         fields["remote_slowdown"] = None
     # A workload's usage of all resources rises together, so what it saturates says more than a fit of latency.
     if len(saturated) == 1 and row.get("signal") == Signal.LATENCY:

@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from diagnosis.findings.function_explanation import Row, start_explanation
-from diagnosis.findings.ranking import MIN_REMOTE_SLOWDOWN, RESOURCE_NAMES
+from diagnosis.findings.ranking import RESOURCE_NAMES
+from featurestore.records.impact import IMPACT
 from featurestore.records.verdicts import FOUND_BY_INCIDENTS, PRESSURES, PairStatus, Reason, Signal, Verdict
 from featurestore.schemas import WINDOW_EXPLANATIONS, WINDOW_MIN_EFFECT
 from pipeline.formats import format_duration, format_percent, format_slowdown
@@ -154,7 +155,7 @@ def _describe_other_causes(facts: WindowPairFacts) -> Iterator[str]:
     pair = facts.pair
     victim = pair["victim"]
     aggressor = pair["aggressor"]
-    if (remote := facts.details.get("remote_slowdown") or 0.0) >= MIN_REMOTE_SLOWDOWN:
+    if (remote := facts.details.get("remote_slowdown") or 0.0) >= IMPACT.info:
         yield (
             f"replicas on other nodes also slow down by {format_slowdown(remote)} while {aggressor} is busy, which"
             " moving a pod will not remove"

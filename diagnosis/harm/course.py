@@ -141,7 +141,8 @@ def _read_course(
         is_running |= hours.start_s.max() >= last_day.timestamp()
         is_calm = min(calm, period.until - last_seen) >= DAY if last_seen else bool(calm)
         is_known = hours.count_measured(last_day) > 0 if is_calm else is_recent
-        since = since or datetime.fromtimestamp(hours.start_s.min(), UTC)
+        first_hour = datetime.fromtimestamp(hours.start_s.min(), UTC)
+        since = since or (period.since if first_hour == floor_hour(period.since) else first_hour)
         if is_calm:
             known_until = datetime.fromtimestamp(hours.start_s[hours.is_measured > 0].max(), UTC) + HOUR
     else:

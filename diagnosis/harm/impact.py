@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -29,9 +29,6 @@ from featurestore.records.verdicts import PRESSURES
 from pipeline.formats import format_duration
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
-
-#: A minute of a row belongs to a spell if it has this share of the loss of the row's average minute.
-_MIN_WEIGHT: Final = 0.5
 
 
 class Group(NamedTuple):
@@ -248,9 +245,8 @@ class _LossColumns:
         shares = self.index.spread(rows)
         minutes, position = np.unique(shares.minute, return_inverse=True)
         lost_s = self.wait_s if is_waiting else self.request_s
-        is_typical = shares.share * self.index.count_minutes(shares.row) >= _MIN_WEIGHT
         replica_factor = np.zeros(len(minutes))
-        np.maximum.at(replica_factor, position, self.replica_factor[shares.row] * is_typical)
+        np.maximum.at(replica_factor, position, self.replica_factor[shares.row] * shares.flag_typical())
         return Delay(
             minutes=minutes,
             lost_s=np.bincount(position, lost_s[shares.row] * shares.share).astype(np.float64),

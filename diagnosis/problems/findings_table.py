@@ -1,17 +1,14 @@
 """Store a cluster's findings: as one document for the snapshot, and as rows for SQL."""
 
-from datetime import UTC, datetime
 from typing import Any
 
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
-from msgspec.structs import asdict, replace
+from msgspec.structs import asdict
 
-from diagnosis.problems.published import decode_plan, encode_plan, read_findings, read_plan
+from diagnosis.problems.published import decode_plan, encode_plan
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import EVENTS
-from featurestore.registry.snapshot_builder import build_snapshot
-from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
 
 _STATE_FIELDS = ("state", "since", "first_seen", "last_seen", "needs_action")
@@ -44,23 +41,6 @@ def read_report(con: DuckDBPyConnection, cluster: str) -> Findings | None:
     """Apply `decode_plan` to the cluster's document, if it has one."""
     row = con.execute("SELECT document FROM plans WHERE cluster = ?", [cluster]).fetchone()
     return decode_plan(row[0]) if row else None
-
-
-def add_missing_problems(store: Store) -> None:
-    """Group the findings that an earlier build saved without problems. SQL would otherwise show no problem."""
-
-    def list_clusters(con: DuckDBPyConnection) -> list[tuple[str]]:
-        return con.execute("SELECT cluster FROM findings EXCEPT SELECT cluster FROM problems").fetchall()
-
-    def add(con: DuckDBPyConnection) -> None:
-        snapshot = build_snapshot(con, datetime.now(UTC))
-        for (cluster,) in list_clusters(con):
-            if saved := read_plan(snapshot, cluster):
-                problems = read_findings(snapshot, cluster, with_neighbours=False).problems
-                replace_findings(con, cluster, replace(saved, problems=problems))
-
-    if store.read(list_clusters):
-        store.write(add)
 
 
 def _replace_rows(con: DuckDBPyConnection, table: str, cluster: str, rows: list[dict[str, Any]]) -> None:

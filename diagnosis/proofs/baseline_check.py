@@ -3,7 +3,6 @@
 import math
 from collections.abc import Collection, Iterator
 from datetime import datetime
-from typing import Final
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -23,12 +22,10 @@ from featurestore.records.findings import (
     Findings,
     NoisyNeighbour,
 )
+from featurestore.records.impact import IMPACT
 from featurestore.records.proofs import ChangeKind, FixVerdict, KnownChange, Proof
 from pipeline.formats import format_change
 from pipeline.workload_names import WorkloadName
-
-#: A service became slower if its latency surely rose by this much.
-_SLOWER: Final = 0.1
 
 
 def follow_names(before: Findings, windows: pa.Table) -> Findings:
@@ -149,7 +146,7 @@ def _find_slower_services(before: Findings, windows: pa.Table) -> Iterator[SideE
         # A lower load must not make an unchanged latency look worse.
         added_load = max(math.log(new.request_rate / old.request_rate), 0.0)
         rise = math.log(new.latency_s / old.latency_s) - old.load_slope * added_load
-        if rise - math.hypot(old.margin, new.margin) > math.log1p(_SLOWER):
+        if rise - math.hypot(old.margin, new.margin) > math.log1p(IMPACT.warning):
             description = f"It became slower: {format_change(math.expm1(rise))} beyond what its load explains."
             yield SideEffect(name, "latency_s", old.latency_s, new.latency_s, description)
 

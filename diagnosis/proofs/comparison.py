@@ -282,8 +282,7 @@ class FixTest:
             spans = [(start - ROLLOUT / 2, end) for start, end in spans]
         index = MinuteIndex(self.loss)
         shares = index.spread(np.flatnonzero(index.is_exact))
-        is_typical = 2 * shares.share * np.bincount(shares.row)[shares.row] >= 1
-        minutes = np.unique(shares.minute[is_typical])
+        minutes = np.unique(shares.minute[shares.flag_typical()])
         if not (len(minutes) or spans):
             spans = list(getattr(self.finding, "periods", ()))
         if not (len(minutes) or spans):

@@ -26,6 +26,10 @@ class MinuteShares(NamedTuple):
     minute: Ints
     share: Floats
 
+    def flag_typical(self) -> Mask:
+        """Flag the entries that have at least half the share of their row's average minute."""
+        return np.asarray(2 * self.share * np.bincount(self.row)[self.row] >= 1)
+
     def sum_by_minute(self, values: Floats, first: int, count: int) -> Floats:
         """Spread one value of each row over `count` minutes from the `first` on. Only finite values count."""
         position = self.minute - first

@@ -27,6 +27,8 @@ DAY: Final = timedelta(days=1)
 DAY_S: Final = 86_400
 #: How long the rows are stored.
 RETENTION: Final = 90 * DAY
+#: The service measures the loss of this much time again after a fit, and lists the findings that were felt in it.
+REVISED_PERIOD: Final = 7 * DAY
 #: The ``source`` of the rows that `diagnosis.place.service_rows` measures.
 SERVICES: Final = "services"
 

@@ -48,16 +48,12 @@ class IngestResult:
         rows: Rows inserted, updated or deleted.
         duplicates: Rows that were already stored or were repeated in the batch.
         rejected: Invalid rows, not counting those in `Batch.rejected`.
-        health_checks: Activations of OpenWhisk's health check actions, which are skipped.
-        late: New rows that are older than the time range that a regular collection reads.
         conflicts: Imported activations that are already stored with different values.
     """
 
     rows: int = 0
     duplicates: int = 0
     rejected: int = 0
-    health_checks: int = 0
-    late: int = 0
     conflicts: int = 0
 
     def __add__(self, other: "IngestResult") -> "IngestResult":
@@ -65,8 +61,6 @@ class IngestResult:
             self.rows + other.rows,
             self.duplicates + other.duplicates,
             self.rejected + other.rejected,
-            self.health_checks + other.health_checks,
-            self.late + other.late,
             self.conflicts + other.conflicts,
         )
 
@@ -77,7 +71,6 @@ def ingest(
     batch: Batch,
     *,
     collected: datetime,
-    overlap: timedelta,
     source: str = "",
     started: datetime | None = None,
     attempt: gaps.Attempt | None = None,
@@ -93,7 +86,6 @@ def ingest(
         cluster: Cluster that the batch belongs to.
         batch: Data to write.
         collected: Time of the collection.
-        overlap: How far before the watermark collections read again. Older rows are counted as late.
         source: Source name for the watermark and the job run. Defaults to the table name.
         started: If set, record a job run from this time to `collected`.
         attempt: The collected window and its gaps. If set, it determines the watermark.
@@ -116,7 +108,7 @@ def ingest(
         return result
 
     with staging_connection(store.spill_directory) as con:
-        *parts, last = _prepare(con, cluster, batch, collected, overlap, source)
+        *parts, last = _prepare(con, cluster, batch, collected, source)
         result = IngestResult()
         if source == IMPORT_SOURCE and batch.table == "activations" and (batch.rows is not None or batch.files):
             updated, conflicts = reconcile_import(store, con, cluster, collected)
@@ -130,10 +122,10 @@ WriteStep = Callable[[DuckDBPyConnection], IngestResult]
 
 
 def _prepare(
-    con: DuckDBPyConnection, cluster: str, batch: Batch, collected: datetime, overlap: timedelta, source: str
+    con: DuckDBPyConnection, cluster: str, batch: Batch, collected: datetime, source: str
 ) -> list[WriteStep]:
     if batch.table == "activations":
-        return _prepare_activations(con, cluster, batch, collected, overlap, source)
+        return _prepare_activations(con, cluster, batch, collected, source)
     staged_rows, rejected = upserts.stage_batch(con, batch)
     total = batch.rows.num_rows if batch.rows is not None else 0
     staged = StagedBatch(cluster, _listing_time(batch, collected), batch.complete and batch.rows is not None)
@@ -171,7 +163,7 @@ def _listing_time(batch: Batch, collected: datetime) -> datetime:
 
 
 def _prepare_activations(
-    con: DuckDBPyConnection, cluster: str, batch: Batch, collected: datetime, overlap: timedelta, source: str
+    con: DuckDBPyConnection, cluster: str, batch: Batch, collected: datetime, source: str
 ) -> list[WriteStep]:
     if batch.rows is not None:
         activation_staging.stage_rows(con, batch.rows)
@@ -181,28 +173,22 @@ def _prepare_activations(
         return [lambda _: IngestResult()]
     verdicts = dict(con.execute("SELECT verdict, count(*) FROM staged GROUP BY verdict").fetchall())
     valid = verdicts.pop(None, 0)
-    health_checks = verdicts.pop(activation_staging.HEALTH_CHECK_VERDICT, 0)
+    verdicts.pop(activation_staging.HEALTH_CHECK_VERDICT, None)
     if verdicts and source != IMPORT_SOURCE:  # the import command reports rejections itself
         _log.warning("activation records rejected", cluster=cluster, scope=batch.scope, reasons=verdicts)
     repeated = _deduplicate(con)
 
     def work(con: DuckDBPyConnection, first: datetime | None, last: datetime | None) -> IngestResult:
-        watermark = queries.read_watermark(con, cluster, source, batch.scope)
         values = {"cluster": cluster, "first": first, "last": last}
-        late = 0
-        if watermark is not None and first is not None and first < watermark - overlap:
-            [[late]] = con.execute(
-                f'SELECT count(*) FROM {_NEW_ACTIVATIONS} AND "start" < $edge', values | {"edge": watermark - overlap}
-            ).fetchall()
         with single_threaded(con):
             [[rows]] = con.execute(
                 "INSERT INTO activations BY NAME SELECT $cluster AS cluster, $collected AS collected,"
                 f" * EXCLUDE (verdict) FROM {_NEW_ACTIVATIONS}",
                 values | {"collected": collected},
             ).fetchall()
-        return IngestResult(rows=rows, duplicates=-rows, late=late)
+        return IngestResult(rows=rows, duplicates=-rows)
 
-    totals = IngestResult(duplicates=valid, rejected=sum(verdicts.values()), health_checks=health_checks)
+    totals = IngestResult(duplicates=valid, rejected=sum(verdicts.values()))
     *parts, end = [partial(work, first=first, last=last) for first, last in _split_by_start(con, valid - repeated)]
     return [*parts, lambda con: totals + end(con)]
 

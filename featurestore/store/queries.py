@@ -141,18 +141,6 @@ def read_run_starts(con: DuckDBPyConnection, cluster: str, source: str) -> tuple
     return first, last_but_one
 
 
-def read_job_runs(con: DuckDBPyConnection, cluster: str, since: datetime) -> dict[str, list[Period]]:
-    """Return when ``collect`` and ``learn`` have run since a time. The entry for windows spans a collection."""
-    query = """
-        SELECT source, started, finished FROM runs
-        WHERE cluster = ? AND source IN ('windows', 'learn') AND finished > greatest(started, ?) ORDER BY started
-    """
-    runs: dict[str, list[Period]] = {"collect": [], "learn": []}
-    for source, started, finished in con.execute(query, [cluster, since]).fetchall():
-        runs["learn" if source == "learn" else "collect"].append(Period(started, finished))
-    return runs
-
-
 def read_node_addresses(con: DuckDBPyConnection, cluster: str) -> dict[str, str]:
     """Return a mapping from each address of the current nodes to the node name."""
     rows = con.execute(

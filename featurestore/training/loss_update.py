@@ -6,7 +6,6 @@ Older hours keep what was concluded then, and outlast the data that they came fr
 
 import json
 from collections.abc import Collection, Sequence
-from datetime import timedelta
 from functools import partial
 from typing import Final, get_args
 
@@ -20,7 +19,7 @@ from featurestore.loss.activations import measure_activations
 from featurestore.loss.attribution import KnownCause, group_causes, list_causes
 from featurestore.loss.windows import measure_windows
 from featurestore.microseconds import from_micros
-from featurestore.records.hourly_loss import HOUR, HOURLY_LOSS, RETENTION, floor_hour
+from featurestore.records.hourly_loss import HOUR, HOURLY_LOSS, RETENTION, REVISED_PERIOD, floor_hour
 from featurestore.registry import models, slices
 from featurestore.registry.models import Model
 from featurestore.registry.slices import Slice
@@ -31,8 +30,6 @@ from featurestore.training.window_slices import load_slices, read_claims
 from featurestore.windows.pooling.slices import SliceEstimates
 from pipeline.records import Period
 from pipeline.schemas import WINDOWS
-
-_REVISED_PERIOD: Final = timedelta(days=7)
 
 _FOUND_PAIRS: Final = """
 SELECT * FROM pairs LEFT JOIN (SELECT * EXCLUDE (signal) FROM window_pairs) USING (model, cluster, victim, aggressor)
@@ -81,7 +78,7 @@ def update_loss(store: Store, model: Model) -> None:
             if part.fingerprint in measured:
                 earlier = json.loads(measured[part.fingerprint])
                 victims = {victim for victim, _ in current.items() ^ earlier.items()}
-                if not victims or until <= model.period_end - _REVISED_PERIOD:
+                if not victims or until <= model.period_end - REVISED_PERIOD:
                     continue
             selected = [cause for cause in own if victims is None or cause.victim in victims]
             rows = measure(store, model, part, period, selected)

@@ -35,7 +35,7 @@ from diagnosis.proofs.selection import FixTests, Prover
 from featurestore.arrow_conversion import to_frame, to_records
 from featurestore.incidents.history.claims import list_claims, mark_windows
 from featurestore.records.findings import CpuLimit, Finding, Findings, NoisyNeighbour
-from featurestore.records.hourly_loss import DAY, RETENTION
+from featurestore.records.hourly_loss import RETENTION, REVISED_PERIOD
 from featurestore.records.load_curves import LoadCurve, TermChoice, read_curves
 from featurestore.records.memory import Memory
 from featurestore.store import window_queries
@@ -64,8 +64,6 @@ from rules.view.policy_settings import Mode
 MAX_WINDOWS: Final = 2_500_000
 #: The throttling by container is read for this long before the end of a workload's worst window.
 _THROTTLING_PERIOD: Final = timedelta(hours=1)
-#: A finding stays listed, and keeps its fix, if it was felt in this much time before the end of the period.
-_REMEMBERED: Final = 7 * DAY
 _ALL_TIME: Final = Period(datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC))
 
 #: Reads the throttling by container of one pod in a period, or raises a `ColocationError`.
@@ -89,7 +87,6 @@ class AssessmentOptions:
         previous: The service's last report.
         memory: The service's memory. By default, it is what the `baseline` or the `previous` report holds.
         memory_peaks: The most memory that a pod of each workload has used, if the windows are only the newest.
-        own_runs: When each scheduled job of the service ran.
         keeps_measurements: Whether the findings without new harm keep what the `previous` report has measured.
         alerting: How the service updates its alerts. A scan has none.
         functions: The workloads that are functions. The webhook is their remedy.
@@ -111,7 +108,6 @@ class AssessmentOptions:
     previous: Findings | None = None
     memory: Memory | None = None
     memory_peaks: Mapping[str, float] | None = None
-    own_runs: Mapping[str, Sequence[Period]] | None = None
     keeps_measurements: bool = False
     alerting: AlertOptions | None = None
     functions: Collection[str] = ()
@@ -301,7 +297,7 @@ def _list_cases(
     listed = linked | {finding.id for finding in (options.baseline or Findings()).all_causes}
     if evidence.period:
         unfelt = [each for each in causes if ratings[each.id].level is None]
-        listed |= list_felt(unfelt, select_loss(evidence.loss, Period(period.until - _REMEMBERED, period.until)))
+        listed |= list_felt(unfelt, select_loss(evidence.loss, Period(period.until - REVISED_PERIOD, period.until)))
     previous = {finding.id: finding for finding in (options.previous or Findings()).all_causes}
     earlier = previous or {finding.id: finding for finding in (options.baseline or Findings()).all_causes}
     reasons = {
@@ -362,7 +358,6 @@ def _plan_services(
         for_teams=options.for_teams,
         function_teams=options.function_teams,
         charts=options.charts,
-        own_runs=options.own_runs,
         chosen_fixes=memory.chosen_fixes if options.for_teams else (),
     )
     return replace(planned, findings=findings.findings)

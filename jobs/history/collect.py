@@ -338,7 +338,6 @@ class _SourceCollection:
             self.cluster,
             batch,
             collected=self.started,
-            overlap=self.settings.schedule.overlap,
             source=self.source.name,
             attempt=attempt,
         )

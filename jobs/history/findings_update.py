@@ -9,7 +9,6 @@ from contextlib import closing
 from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import Final
 from urllib.parse import quote
 
 import pyarrow as pa
@@ -31,7 +30,7 @@ from featurestore.loss.traffic import sort_by_workload
 from featurestore.loss.usual_level import REACH
 from featurestore.records.finding_parts import SlowRevision
 from featurestore.records.findings import Findings, NoisyNeighbour, SlowRollout
-from featurestore.records.hourly_loss import DAY, HOUR, RETENTION, SERVICES, floor_hour
+from featurestore.records.hourly_loss import DAY, HOUR, RETENTION, REVISED_PERIOD, SERVICES, floor_hour
 from featurestore.records.incidents import Incident
 from featurestore.records.memory import Memory
 from featurestore.registry import models
@@ -63,9 +62,6 @@ from pipeline.schemas import WINDOWS
 from rules.remedies import functions as function_remedy
 from rules.view.policy_settings import MODES, Mode, Policy
 from rules.webhook_status import explain_unavoidable
-
-#: The findings are measured in at least this much of the newest windows, if there are as many.
-_MIN_PERIOD: Final = 7 * DAY
 
 _log = structlog.get_logger(__name__)
 
@@ -190,7 +186,9 @@ def assess_store(
             revisions = _find_revisions(store, cluster, read, windows, incidents, previous or Findings())
             evidence = dataclasses.replace(evidence, revisions=revisions)
             _update_services(store, cluster, Period(since or newest.since, newest.until), windows, evidence)
-        loss = store.read(lambda con: loss_queries.read_loss(con, cluster, period.since, period.until - _MIN_PERIOD))
+        loss = store.read(
+            lambda con: loss_queries.read_loss(con, cluster, period.since, period.until - REVISED_PERIOD)
+        )
         notes = [*evidence.notes, *notes]
         evidence = dataclasses.replace(evidence, period=period, incidents=incidents, loss=loss, notes=notes)
     peaks = store.read(lambda con: read_memory_peaks(con, cluster, newest)) if newest and read != newest else None
@@ -202,7 +200,6 @@ def assess_store(
         previous=previous,
         memory=store.read(lambda con: memory_tables.read_memory(con, cluster)),
         memory_peaks=peaks,
-        own_runs=store.read(lambda con: queries.read_job_runs(con, cluster, snapshot.created - length)),
         keeps_measurements=since is not None,
         alerting=alerting,
         functions=published.list_functions(snapshot, cluster),
@@ -226,7 +223,7 @@ def _extend_period(period: Period | None, windows: Period | None, length: timede
 
 def _choose_windows(store: Store, cluster: str, now: datetime) -> tuple[Period | None, list[str]]:
     """Apply `choose_windows` to the newest windows, which include those that arrived after the model."""
-    length = _MIN_PERIOD
+    length = REVISED_PERIOD
     model = store.read(lambda con: models.get_active_model(con, cluster))
     if model and model.period_start and model.period_end:
         length = max(length, model.period_end - model.period_start)

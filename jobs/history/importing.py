@@ -117,10 +117,7 @@ def import_files(
     done = count(1)
     parsed = IMPORT_KINDS[kind](files, at, lambda _: progress(next(done), steps))
     store = store or Store(settings.store.path, settings.store.deadline)
-    results = [
-        ingest(store, cluster, batch, collected=at, overlap=settings.schedule.overlap, source=IMPORT_SOURCE)
-        for batch in parsed.batches
-    ]
+    results = [ingest(store, cluster, batch, collected=at, source=IMPORT_SOURCE) for batch in parsed.batches]
 
     def complete_pods(con: DuckDBPyConnection) -> None:
         imported_pods.link_functions(con, cluster)

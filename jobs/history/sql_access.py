@@ -10,7 +10,6 @@ import duckdb
 import pyarrow as pa
 from duckdb import DuckDBPyConnection, DuckDBPyRelation
 
-from diagnosis.problems.findings_table import add_missing_problems
 from featurestore.store import analyst_views, recovery
 from featurestore.store.analyst_views import VIEWS
 from featurestore.store.database import Store
@@ -77,7 +76,6 @@ def _create_copy(store: Store, path: Path) -> Iterator[DuckDBPyConnection]:
     """Yield a new database with an empty table for each view. It may share a pod's memory with the jobs."""
     if not store.path.exists():
         raise BadInput(f"{store.path}: no history yet; run colocate collect or colocate import first")
-    add_missing_problems(store)
     with duckdb.connect(path, config={"memory_limit": "1GB", "autoinstall_known_extensions": "false"}) as con:
         con.execute("SET TimeZone = 'UTC'; SET enable_progress_bar = false")
         analyst_views.create_tables(store, con)

@@ -231,7 +231,7 @@ class _ScheduledCollector:
         grid = Grid.within(start, until.timestamp(), seconds)
         for part in collect_windows(self._source, grid, survey, self._options, known, sources):
             for batch in part.build_workload_batches():
-                ingest.ingest(store, cluster, batch, collected=window.until, overlap=timedelta(0))
+                ingest.ingest(store, cluster, batch, collected=window.until)
             tables.append(part.windows)
             unmatched |= part.unmatched_families
             notes |= part.notes
@@ -241,7 +241,7 @@ class _ScheduledCollector:
         selectors = [workloads.workload_row(*entry, window.until) for entry in self._objects.selectors.items()]
         if selectors:
             batch = Batch("workloads", rows_to_table(WORKLOADS, selectors), complete=False)
-            ingest.ingest(store, cluster, batch, collected=window.until, overlap=timedelta(0))
+            ingest.ingest(store, cluster, batch, collected=window.until)
         rejected = tuple(
             Rejection(f"latency metric {name}", "its series have no labels that name a running pod")
             for name in sorted(unmatched)

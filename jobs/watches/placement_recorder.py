@@ -149,7 +149,6 @@ class HistoryWatch:
                     self.cluster,
                     part.batch,
                     collected=part.at,
-                    overlap=timedelta(0),
                     source=self.batcher.table,
                 )
                 self._rows += written.rows

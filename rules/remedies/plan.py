@@ -19,7 +19,6 @@ from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import Action, ActionKind, Alternative, ChosenFix, CpuUsage
 from featurestore.records.findings import BUSY_CLUSTER, Dependency, Finding, Findings, NoisyNeighbour
 from pipeline.objects.cluster_state import ClusterState
-from pipeline.records import Period
 from pipeline.workload_names import WorkloadName
 from rules.remedies.actions import build_action, identify_action
 from rules.remedies.choice import PROTECTION, Remedy, choose_options, find_restraint, includes_changes, try_remedy
@@ -64,7 +63,6 @@ def add_plan(
     for_teams: bool = False,
     function_teams: Mapping[str, str] | None = None,
     charts: Mapping[str, ValuesFinder] | None = None,
-    own_runs: Mapping[str, Sequence[Period]] | None = None,
     chosen_fixes: Sequence[ChosenFix] = (),
 ) -> Findings:
     """Add the plan to the findings. Without the `cluster`, nothing can be checked, so the plan has no commands.
@@ -82,8 +80,7 @@ def add_plan(
             fixes.extend(result.fixes)
         return result.list_actions()
 
-    state = replace(build_state(findings, cluster, memory_peaks), own_runs=own_runs or {})
-    state = replace(state, function_teams=function_teams or {})
+    state = replace(build_state(findings, cluster, memory_peaks), function_teams=function_teams or {})
     if unreported:
         state = replace(state, findings=_merge(findings, unreported))
     usage = [_with_current_settings(state, each) for each in findings.cpu_usage]

@@ -18,7 +18,6 @@ from featurestore.records.findings import Dependency, Finding, Findings, NoisyNe
 from featurestore.records.incidents import ResourceKind
 from pipeline.formats import count_noun, format_cores
 from pipeline.objects.workloads import is_batch
-from pipeline.records import Period
 from pipeline.workload_names import FOREIGN_WORKLOAD, WorkloadName
 from rules.framework.advice import Json
 from rules.remedies.delivery.helm_values import ValuesFinder
@@ -62,7 +61,6 @@ class PlanState:
         charts: The charts that the user has supplied, by release as ``name`` or ``namespace/name``.
         helm_values: The proven values of the actions so far, by release.
         load: The recorded pods, if any load slows the cluster's services down.
-        own_runs: When each scheduled job of the service ran, by the name of its command.
         followed_plan: The actions whose values are repeated if that is safe. A team follows the cluster's plan.
         kept: The fixes that the service has last shown to the same readers.
     """
@@ -78,7 +76,6 @@ class PlanState:
     charts: Mapping[str, ValuesFinder] = field(default_factory=dict)
     helm_values: Mapping[str, Json] = field(default_factory=dict)
     load: ClusterLoad | None = None
-    own_runs: Mapping[str, Sequence[Period]] = field(default_factory=dict)
     followed_plan: Sequence[Action] = ()
     kept: Sequence[ChosenFix] = ()
 

@@ -4,7 +4,7 @@ import json
 import lzma
 import math
 from collections.abc import Sequence
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -67,7 +67,7 @@ def replay_watch(store: Store) -> KnownCluster:
         batcher.event(event["type"], msgspec.Raw(msgspec.json.encode(event["object"])), to_datetime(event["time"]))
         if number % 10 == 0 or number == len(load_watch()):
             for part in batcher.take():
-                ingest(store, "c", part.batch, collected=part.at, overlap=timedelta(0))
+                ingest(store, "c", part.batch, collected=part.at)
     return store.read(lambda con: read_known_cluster(con, "c", to_datetime(SINCE), ClusterObjects()))
 
 

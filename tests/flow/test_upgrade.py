@@ -47,15 +47,6 @@ def test_findings_keep_their_ids_states_and_harm(upgraded: Product) -> None:
                 assert new[field] == old[field]
 
 
-def test_sql_has_the_problems_that_the_old_build_did_not_store(upgraded: Product) -> None:
-    rows = upgraded.query("SELECT cause, resource FROM problems ORDER BY ALL")
-    assert [tuple(row.values()) for row in rows] == [
-        ("neighbour", "cpu"),
-        ("neighbour", "memory"),
-        ("own_memory", "memory"),
-    ]
-
-
 @pytest.mark.parametrize(
     ("command", "expected"),
     [

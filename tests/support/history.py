@@ -245,14 +245,14 @@ def ingest_history(store, simulated, cluster="c1"):
     ):
         schema = TABLES[name]
         batch = Batch(name, rows=rows.select(schema.names).cast(schema), complete=False)
-        ingest(store, cluster, batch, collected=collected, overlap=dt.timedelta(minutes=10))
+        ingest(store, cluster, batch, collected=collected)
 
 
 def ingest_rows(store, name, rows, at):
     """Ingest rows of one table into cluster c1, as collected at the given time."""
     schema = TABLES[name]
     batch = Batch(name, rows=rows.select(schema.names).cast(schema), complete=False)
-    ingest(store, "c1", batch, collected=at, overlap=dt.timedelta(minutes=10))
+    ingest(store, "c1", batch, collected=at)
 
 
 def ingest_placements(store, simulated, at=BEGIN):

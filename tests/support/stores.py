@@ -52,13 +52,13 @@ def put(
 ) -> IngestResult:
     """Ingest rows into a table for the cluster ``east``."""
     batch = Batch(table, rows=rows(table, *values), complete=complete, rejected=refused, watermark=watermark)
-    return ingest(store, "east", batch, collected=at, overlap=OVERLAP)
+    return ingest(store, "east", batch, collected=at)
 
 
 def put_pages(store: Store, *files: Path, watermark: datetime | None = None, scope: str = "") -> IngestResult:
     """Ingest pages of activation records for cluster ``east``."""
     batch = Batch("activations", files=files, watermark=watermark, scope=scope)
-    return ingest(store, "east", batch, collected=NOON, overlap=OVERLAP)
+    return ingest(store, "east", batch, collected=NOON)
 
 
 def activations(store: Store, cluster: str, since: datetime, until: datetime) -> pa.Table:

@@ -88,7 +88,7 @@ class RegionPoller:
         self._stored[cluster] = rows, at
 
     def _ingest(self, cluster: str, batch: Batch, at: datetime) -> None:
-        ingest(self._store, cluster, batch, collected=at, overlap=timedelta(0), source="regions", started=at)
+        ingest(self._store, cluster, batch, collected=at, source="regions", started=at)
 
 
 def write_regions_file(path: Path, regions_by_cluster: Mapping[str, tuple[pa.Table, datetime]]) -> None:

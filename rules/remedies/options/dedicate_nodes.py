@@ -119,7 +119,7 @@ def _dedicate(state: PlanState, workload: str, avoid: Sequence[str], findings: S
     if missing > 0:
         _check_worth(state, workload, findings, missing)
         changes = (_describe_new_nodes(state, workload, missing, examples), *draft.changes)
-        draft = replace(draft, notes=(*draft.notes, *_list_savings(state, workload, findings[0], count, examples)))
+        draft = replace(draft, notes=(*draft.notes, *_list_savings(findings[0])))
         # The commands of later actions must not count on nodes that do not exist yet.
         draft = require_order(replace(draft, state=state, changes=changes))
     title = f"Give {workload} {count_nodes(count)} of its own."
@@ -168,9 +168,7 @@ def _measure_mean_slowdown(finding: NoisyNeighbour) -> float:
     return 0.0
 
 
-def _list_savings(
-    state: PlanState, workload: str, finding: NoisyNeighbour, nodes: int, examples: Sequence[Node]
-) -> Iterator[str]:
+def _list_savings(finding: NoisyNeighbour) -> Iterator[str]:
     """Yield what may cost less than the new nodes."""
     if finding.contention and finding.contention.kind is ContentionKind.UNKNOWN:
         yield (
@@ -182,13 +180,6 @@ def _list_savings(
             f"The metrics do not show the earlier CPU requests. If you have just raised that of {finding.victim},"
             " wait for the result before you add nodes."
         )
-    if examples and workload in state.usage:
-        pods = math.ceil(state.count_pods(workload) / nodes)
-        cores = pods * max(state.request_of(workload), state.usage[workload].busy_cores)
-        memory = pods * state.memory_peaks.get(workload, 0.0)
-        allocatable = examples[0].allocatable
-        if 2 * cores <= allocatable["cpu"] and 2 * memory <= allocatable.get("memory", math.inf):
-            yield f"{workload} needs only {format_cores(cores)} CPU on each node, so smaller nodes may do."
 
 
 def _name_pool(workload: str) -> str:

@@ -127,13 +127,8 @@ def _advise(state: PlanState, title: str, shares: Mapping[Subject, float], reaso
 def _name_own_settings(state: PlanState, findings: Sequence[Finding]) -> Option:
     culprit = findings[0].subject.aggressor
     reason = f"{culprit} is the advisor itself."
-    jobs = list(_OWN_JOBS)
-    if seconds := _measure_own_jobs(state, findings):
-        jobs = [max(seconds, key=seconds.__getitem__)]
-        times = (f"colocate {job} for {format_duration(seconds[job])}" for job in seconds)
-        reason += f" While it did harm, it ran {join_names(times)}."
-    verbs = " and ".join(_OWN_JOBS[job] for job in jobs)
-    settings = " and ".join(f"settings.schedule.{job}" for job in jobs)
+    verbs = " and ".join(_OWN_JOBS.values())
+    settings = " and ".join(f"settings.schedule.{job}" for job in _OWN_JOBS)
     title = f"Let the advisor {verbs} less often ({settings})"
     if limit := read_total(state.next_pod(culprit)["spec"]).limit:
         reason += f" The settings are values of its chart. Its CPU is already limited to {format_cores(limit)}."
@@ -142,24 +137,6 @@ def _name_own_settings(state: PlanState, findings: Sequence[Finding]) -> Option:
         reason += " The settings are values of its chart; see also its values-small-nodes.yaml."
     option = _advise(state, f"{title}.", {each.subject: 1.0 for each in findings}, reason)
     return replace(option, cost="New slowdowns are found later.", losers="The advisor")
-
-
-def _measure_own_jobs(state: PlanState, findings: Sequence[Finding]) -> dict[str, float]:
-    """Return the seconds for which each of the service's jobs ran in the incidents, or else in the whole period."""
-    labels = read_mapping(state.next_pod(findings[0].subject.aggressor), "metadata", "labels")
-    if labels.get("app.kubernetes.io/component", "writer") != "writer":  # Only the writer runs jobs.
-        return {}
-    report = state.findings
-    ids = {name for finding in findings for name in finding.incidents}
-    periods = {(each.start, each.last_seen) for each in report.incidents if each.id in ids}
-    if not periods and report.since and report.until:
-        periods = {(report.since, report.until)}
-    seconds = {}
-    for job, runs in state.own_runs.items():
-        overlaps = (min(run.until, end) - max(run.since, start) for run in runs for start, end in periods)
-        if total_s := sum(max(overlap.total_seconds(), 0.0) for overlap in overlaps):
-            seconds[job] = total_s
-    return seconds
 
 
 def _add_proposal(option: Option, propose: Callable[[], edits.Proposal]) -> Option:

@@ -62,7 +62,7 @@ def save_model(store, number, *, cluster="c1", slowdown=0.5):
     model = Model(f"m{number}", cluster, created, NOW, created, "1.2", "newer history", True, metrics)
     tables = {"pairs": pa.Table.from_pylist([pair], schema=table_schema("pairs"))}
     store.write(lambda con: models.save_model(con, model, tables))
-    ingest(store, cluster, Batch("activations", rows=ACTIVATION), collected=NOW, overlap=dt.timedelta(0))
+    ingest(store, cluster, Batch("activations", rows=ACTIVATION), collected=NOW)
 
 
 def run(home, *arguments):

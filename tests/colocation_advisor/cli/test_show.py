@@ -50,7 +50,7 @@ def train(history, home, nodes="", kind=None):
         row["node"] = nodes + where[row["function"] + str(row["start"].replace(minute=0, second=0, microsecond=0))]
     table = TABLES["activations"].empty_table().from_pylist(rows, schema=TABLES["activations"])
     store = Store(settings.store.path)
-    ingest(store, "c1", Batch("activations", rows=table), collected=NOW, overlap=dt.timedelta(minutes=10))
+    ingest(store, "c1", Batch("activations", rows=table), collected=NOW)
     learn.run_training(settings, "c1", now=lambda: NOW, store=store)
     file = home / "colocate.toml"
     file.write_text(f'[store]\npath = "{home}/history.duckdb"\n', encoding="utf-8")

@@ -34,7 +34,7 @@ def store_rows(tmp_path: Path, windows: Sequence[tuple[Any, ...]]) -> Store:
         for minute, *values in windows
     ]
     store = Store(tmp_path / "store.duckdb")
-    ingest(store, "c", Batch("windows", pa.Table.from_pylist(rows, WINDOWS)), collected=START, overlap=timedelta(0))
+    ingest(store, "c", Batch("windows", pa.Table.from_pylist(rows, WINDOWS)), collected=START)
     return store
 
 

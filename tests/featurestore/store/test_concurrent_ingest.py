@@ -12,7 +12,7 @@ from featurestore.store.database import Store
 from featurestore.store.ingest import IngestResult, ingest
 from pipeline.records import Batch
 from tests.support.forked import CONTEXT
-from tests.support.stores import NOON, OVERLAP, minutes, put, put_pages, record, rows, select, write_page
+from tests.support.stores import NOON, minutes, put, put_pages, record, rows, select, write_page
 
 pytestmark = pytest.mark.slow
 
@@ -33,7 +33,7 @@ def test_consistency_check_detects_damage(tmp_path: Path) -> None:
     for number in range(3):
         files = tuple(write_pages(tmp_path / f"{number}", RECORDS, page=1000, seed=number))
         batch = Batch("activations", files=files, watermark=NEWEST)
-        ingest(store, f"batch{number}", batch, collected=NEWEST, overlap=OVERLAP)
+        ingest(store, f"batch{number}", batch, collected=NEWEST)
     assert (check_store(store, 3).lost, check_store(store, 3).partial, check_store(store, 3).duplicates) == (0, 0, 0)
     store.write(lambda con: con.execute("DELETE FROM activations WHERE cluster = 'batch0'"))
     store.write(lambda con: con.execute("INSERT INTO activations FROM activations WHERE cluster = 'batch1' LIMIT 7"))
@@ -114,4 +114,4 @@ def test_concurrent_reader_sees_only_complete_batches(tmp_path: Path) -> None:
 
 def _write(store: Store, batch: Batch) -> None:
     for number in range(8):
-        assert ingest(store, f"c{number}", batch, collected=NOON, overlap=OVERLAP) == IngestResult(rows=1000)
+        assert ingest(store, f"c{number}", batch, collected=NOON) == IngestResult(rows=1000)

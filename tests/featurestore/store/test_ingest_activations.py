@@ -22,7 +22,6 @@ from tests.support.logs import capture_logs
 from tests.support.stores import (
     NOON,
     NOON_MS,
-    OVERLAP,
     activations,
     minutes,
     put,
@@ -304,12 +303,12 @@ def test_implausible_end_is_dropped(store: Store, tmp_path: Path, seconds: float
     assert (row["end"] is not None) == plausible
 
 
-def test_health_checks_are_skipped_and_counted(store: Store, tmp_path: Path) -> None:
+def test_health_checks_are_skipped(store: Store, tmp_path: Path) -> None:
     health = record(1, namespace="whisk.system", name="invokerHealthTestAction0", annotations=[])
     other = record(
         2, namespace="whisk.system", name="invokerHealthTestAction0", annotations=annotations(path="guest/mine")
     )
-    assert put_pages(store, write_page(tmp_path / "p.json", [health, other])) == IngestResult(rows=1, health_checks=1)
+    assert put_pages(store, write_page(tmp_path / "p.json", [health, other])) == IngestResult(rows=1)
     assert stored(store)["function"].to_pylist() == ["guest/mine"]
 
 
@@ -330,16 +329,14 @@ def test_stored_record_is_not_overwritten(store: Store, tmp_path: Path) -> None:
 def test_ids_are_scoped_to_cluster(store: Store, tmp_path: Path) -> None:
     batch = Batch("activations", files=(write_page(tmp_path / "a.json", [record(1)]),))
     for cluster in ("east", "west"):
-        assert ingest(store, cluster, batch, collected=NOON, overlap=OVERLAP) == IngestResult(rows=1)
+        assert ingest(store, cluster, batch, collected=NOON) == IngestResult(rows=1)
 
 
 @pytest.mark.slow
-def test_late_record_is_stored_and_counted(store: Store, tmp_path: Path) -> None:
+def test_late_record_is_stored(store: Store, tmp_path: Path) -> None:
     put_pages(store, write_page(tmp_path / "a.json", [record(7200)]), watermark=NOON + minutes(120), scope="guest")
     late = write_page(tmp_path / "b.json", [record(60), record(6600), record(6599)])
-    edge = NOON + minutes(110)  # watermark minus overlap: second 6600 is the first that is not late
-    assert at_ms(NOON_MS + 6_600_000) == edge
-    assert put_pages(store, late, watermark=NOON, scope="guest") == IngestResult(rows=3, late=2)
+    assert put_pages(store, late, watermark=NOON, scope="guest") == IngestResult(rows=3)
     assert put_pages(store, late, watermark=NOON, scope="guest") == IngestResult(duplicates=3)
     assert store.read(lambda con: queries.read_watermark(con, "east", "activations", "guest")) == NOON + minutes(120)
 
@@ -357,7 +354,7 @@ def test_imported_rows_are_validated(store: Store) -> None:
 
 def test_records_job_run(store: Store, tmp_path: Path) -> None:
     batch = Batch("activations", files=(write_page(tmp_path / "a.json", [record(1), 5]),), watermark=NOON)
-    ingest(store, "east", batch, collected=NOON, overlap=OVERLAP, source="history", started=NOON - minutes(1))
+    ingest(store, "east", batch, collected=NOON, source="history", started=NOON - minutes(1))
     run = select(store, "SELECT source, started, finished, rows, refused, outcome FROM runs")
     assert run == [("history", NOON - minutes(1), NOON, 1, 1, "ok")]
     assert store.read(lambda con: queries.read_watermark(con, "east", "history")) == NOON

@@ -149,7 +149,7 @@ def test_retention_deletes_expired_rows(store: Store, tmp_path: Path) -> None:
 def test_retention_of_imports_counts_from_import_time(store: Store, tmp_path: Path) -> None:
     files = (write_page(tmp_path / "p.json", [record(0), record(60)]),)
     imported = NOON + minutes(600)
-    ingest(store, "east", Batch("activations", files=files), collected=imported, overlap=minutes(10))
+    ingest(store, "east", Batch("activations", files=files), collected=imported)
     retention = Retention(*[minutes(60)] * 4)
     assert (
         store.write(lambda con: queries.apply_retention(con, imported + minutes(59), retention))["activations"] == 0

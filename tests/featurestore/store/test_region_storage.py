@@ -20,7 +20,7 @@ AT = datetime(2026, 3, 1, tzinfo=UTC)
 
 def collect_and_ingest(store: Store, at: datetime, *resources: Any, cluster: str = "c1") -> IngestResult:
     batch = regions.collect(listing(*resources), at)
-    return ingest(store, cluster, batch, collected=at, overlap=timedelta(0))
+    return ingest(store, cluster, batch, collected=at)
 
 
 def states(store: Store) -> list[tuple[str, str, int, str]]:
@@ -78,7 +78,7 @@ def test_malformed_region_is_not_deleted(tmp_path: Path) -> None:
     from dataclasses import replace
 
     with_rejection = replace(batch, rejected=(Rejection("streamscrs/streams/j-cr1", "odd"),))
-    ingest(store, "c1", with_rejection, collected=AT + timedelta(minutes=1), overlap=timedelta(0))
+    ingest(store, "c1", with_rejection, collected=AT + timedelta(minutes=1))
     assert len(states(store)) == 2
 
 

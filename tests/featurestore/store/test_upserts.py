@@ -9,7 +9,7 @@ from featurestore.store import queries
 from featurestore.store.database import Store
 from featurestore.store.ingest import IngestResult, ingest
 from pipeline.records import Batch, Rejection
-from tests.support.stores import NOON, OVERLAP, minutes, put, select
+from tests.support.stores import NOON, minutes, put, select
 
 NODE: dict[str, Any] = {
     "node": "n1",
@@ -120,7 +120,7 @@ def test_incomplete_list_closes_no_node(store: Store) -> None:
     put(store, "nodes", NODE | {"node": "n2", "at": NOON + minutes(1)}, complete=False)
     assert [row[2] for row in node_history(store)] == [None, None]
     failed = Batch("nodes", rejected=(Rejection("nodes", "no answer"),))
-    assert ingest(store, "east", failed, collected=NOON + minutes(2), overlap=OVERLAP) == IngestResult()
+    assert ingest(store, "east", failed, collected=NOON + minutes(2)) == IngestResult()
     assert [row[2] for row in node_history(store)] == [None, None]
 
 

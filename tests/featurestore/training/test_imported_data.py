@@ -52,8 +52,7 @@ class Offline:
         self.at += MINUTE
         schema = TABLES[name]
         batch = Batch(name, rows=rows.select(schema.names).cast(schema), complete=False)
-        overlap = dt.timedelta(minutes=10)
-        ingest(self.store, "c1", batch, collected=self.at, overlap=overlap, source=source)
+        ingest(self.store, "c1", batch, collected=self.at, source=source)
 
     def learn(self):
         self.at += MINUTE

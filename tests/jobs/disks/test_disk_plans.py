@@ -28,7 +28,7 @@ from tests.support.disks import capacity, claim, pod, pod_with_volume, storage_c
 from tests.support.kube_server import KubeServer
 from tests.support.scenarios import NOW as WORLDS_NOW
 from tests.support.scenarios import Scenario, node
-from tests.support.stores import NOON, OVERLAP, select
+from tests.support.stores import NOON, select
 
 NODE = {
     "kind": "Node",
@@ -228,7 +228,7 @@ def client_of(server, tmp_path):
 def collected(server, tmp_path, settings):
     store = Store(settings.store.path)
     batch = disks.collect(client_of(server, tmp_path).list, NOON)
-    written = ingest(store, "c1", batch, collected=NOON, overlap=OVERLAP)
+    written = ingest(store, "c1", batch, collected=NOON)
     return store, batch, written
 
 
@@ -242,7 +242,7 @@ def test_plan_uses_collected_objects(cluster, tmp_path, capsys):
     columns = TABLES["usage"]
     busy = dict(zip(columns.names, ("drive", "worker-1", "sdc", "busy_ratio", NOON, 0.9), strict=True))
     usage = Batch("usage", rows=columns.empty_table().from_pylist([busy], schema=columns), scope="drive")
-    ingest(store, "c1", usage, collected=NOON, overlap=OVERLAP)
+    ingest(store, "c1", usage, collected=NOON)
     publish_snapshot(store, settings.store.snapshot, NOON)
     config = tmp_path / "colocate.toml"
     config.write_text(f"[store]\npath = '{settings.store.path}'\n")

@@ -72,7 +72,7 @@ class Installation:
         )
 
     def add(self, batch: Batch) -> None:
-        ingest(self.store, "c", batch, collected=batch.watermark, overlap=timedelta(0))
+        ingest(self.store, "c", batch, collected=batch.watermark)
 
     def collect(self, url: str, minutes: float) -> collect.CollectionResult:
         results = collect.run(self.settings(url), now=lambda: at(minutes))

@@ -210,7 +210,7 @@ def test_empty_history_is_reported_without_an_error(settings, store):
 def test_reports_activations_without_placements(settings, store):
     simulated = simulate_history(hours=2)
     batch = Batch("activations", rows=pa.Table.from_pylist(simulated.activations.to_pylist(), TABLES["activations"]))
-    ingest(store, "c1", batch, collected=NOW, overlap=dt.timedelta(minutes=10))
+    ingest(store, "c1", batch, collected=NOW)
     outcome = learn.run_training(settings, "c1", now=lambda: NOW, store=store)
     assert "have no known node: collect pod placements" in outcome.message
     assert outcome.attribution["none"] == outcome.activations
@@ -302,7 +302,7 @@ def ingest_with_drains(store, simulated, nodes_of_pe="guest/f0", few=3):
             STATUS | {"recentDrains": spans[:few]},
         )
         things = [resource(index, status, pesInRegion=[0]) for index, status in enumerate(statuses)]
-        ingest(store, "c1", collected.collect(listing(*things), at), collected=at, overlap=dt.timedelta(0))
+        ingest(store, "c1", collected.collect(listing(*things), at), collected=at)
     return len(spans)
 
 

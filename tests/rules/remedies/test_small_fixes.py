@@ -1,14 +1,11 @@
 """One problem gets one small fix. The culprit uses 12 of 16 cores, and the other pods use 4."""
 
-from datetime import timedelta
-
 import pytest
 from msgspec.structs import replace
 
 from diagnosis.problems.grouping import add_problems
 from featurestore.records.finding_parts import Action, Edit
 from featurestore.records.findings import Findings, OwnLoad
-from pipeline.records import Period
 from rules.remedies.model import errors
 from rules.remedies.model.schedules import read_interval
 from rules.remedies.options import raise_request
@@ -28,7 +25,6 @@ from tests.support.plan_clusters import (
     vertical_autoscaler,
     workload,
 )
-from tests.support.sample_findings import UNTIL
 
 CRON = "batch/cronjob/report"
 MANY = [f"shop/deployment/web{number}" for number in range(7)]
@@ -157,14 +153,12 @@ def test_the_advisor_names_its_own_settings_and_gets_no_node() -> None:
     assert "settings.schedule.learn" in action.title
 
 
-def test_the_advisor_names_the_job_that_ran_and_no_second_limit() -> None:
+def test_the_advisor_gets_no_second_limit() -> None:
     advisor = "tools/deployment/colocation-advisor"
-    findings = replace(find_hog(culprit=advisor), since=UNTIL - timedelta(hours=1), until=UNTIL)
     cluster = build_cluster({"n1": "16"}, workload(advisor, ["n1"], container(limit="12")))
-    minutes = {"collect": 5, "learn": 2}
-    runs = {job: [Period(UNTIL - timedelta(minutes=length), UNTIL)] for job, length in minutes.items()}
-    action = add_plan(findings, cluster, own_runs=runs).plan[0]
-    assert action.title == "Let the advisor collect less often (settings.schedule.collect)."
+    action = add_plan(find_hog(culprit=advisor), cluster).plan[0]
+    assert "settings.schedule.collect" in action.title
+    assert "limits.cpu" not in action.title
 
 
 def test_uneven_traffic_is_balanced_and_spread_replicas_stay() -> None:
