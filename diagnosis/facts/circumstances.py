@@ -67,7 +67,7 @@ from featurestore.windows.panel.signals import MIN_CPU_CORES
 from pipeline.formats import format_change, format_share
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Node, Period
-from pipeline.schemas import MAX_RATIO, WINDOW_MEASUREMENTS, WINDOWS
+from pipeline.schemas import MAX_RATIO, WINDOWS
 
 #: A culprit is at work from this share of its busy level. Its usage falls a little when the victim gets its share.
 AT_WORK: Final = 0.7
@@ -99,7 +99,11 @@ _MIN_GROWTH: Final = 0.03
 _UNEVEN: Final = 1.5
 _SETTINGS: Final = ["cpu_request_cores", "cpu_limit_cores"]
 _MEASURED_FIELDS: Final = ("contention", "slow_request_shares", "grew_steadily", "underrequested", "fact", "replicas")
-_NUMBERS: Final = ["seconds", *WINDOW_MEASUREMENTS, CLAIM_COLUMN]
+#: The numbers in `History.rows`.
+_NUMBERS: Final = [
+    *("seconds", "requests", "latency_sum_s", "slow_requests", "memory_bytes", *USAGE_COLUMNS.values(), *_SETTINGS),
+    *("cpu_pressure", "io_pressure", "throttled_ratio", "node_cpu_cores", "node_steal_ratio", CLAIM_COLUMN),
+]
 
 
 class MeasuredValue(NamedTuple):

@@ -69,7 +69,9 @@ def measure_services(
     parts: list[_Columns] = []
     for service, callees in divide_delays(cluster, graph, {*serving, *called, *harmed}, loss, revisions, LIST_Z):
         parts += ServiceRows(service, callees).describe_for_list()
-    return join_rows(map(pd.DataFrame, parts), SERVICES).filter(pc.field("hour") >= floor_hour(since))
+    first_s = floor_hour(since).timestamp()
+    frames = (pd.DataFrame(part) for part in parts if (part["hour"] >= first_s).any())
+    return join_rows(frames, SERVICES).filter(pc.field("hour") >= floor_hour(since))
 
 
 def merge_paths(parts: Mapping[Origin, Floats]) -> dict[Origin, Floats]:

@@ -19,6 +19,7 @@ from featurestore.array_types import Floats, Ints
 from featurestore.arrow_conversion import to_codes, to_micros, unique_strings
 from featurestore.loss.traffic import Measurements, Traffic
 from featurestore.microseconds import from_micros
+from featurestore.records.causes import CAUSES, Scope
 from featurestore.records.findings import Finding, OvercommittedNode
 from featurestore.records.incidents import ResourceKind
 from featurestore.records.proofs import ROLE_NAMES, ChangeKind, KnownChange, Value
@@ -213,6 +214,8 @@ def select_changes(finding: Finding, changes: Sequence[KnownChange], since: date
     own = [
         each for each in changes if each.at >= since and (each.target in roles or each.kind is ChangeKind.NEW_NODE)
     ]
+    if CAUSES[finding.cause].scope is Scope.VICTIM:  # Its own limit, load or revision is the same on any node.
+        own = [each for each in own if each.kind not in (ChangeKind.NEW_NODE, ChangeKind.MOVE)]
     selected = []
     for change in own:
         role = roles.get(change.target, "")

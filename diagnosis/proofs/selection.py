@@ -217,7 +217,10 @@ class Prover:
         # A cluster makes the other changes all the time, so some of them precede a calm by chance.
         if proof.verdict is FixVerdict.FIXED:
             is_shown = bool(proof.reliefs or proof.is_apart or finding.disruptions)
-            has_result = (has_ended_harm and is_shown) or (same is not None and same.verdict is FixVerdict.FIXED)
+            # A later fit can move the last harm to the end of its hour.
+            has_returned = course.last_seen is not None and course.last_seen > change.at + HOUR
+            still_holds = same is not None and same.verdict is FixVerdict.FIXED and not has_returned
+            has_result = (has_ended_harm and is_shown) or still_holds
         else:
             has_result = proof.verdict is not FixVerdict.TOO_EARLY and change.kind is not ChangeKind.REVISION
         return replace(proof, promise=promise) if is_attempt or has_result else None

@@ -5,6 +5,7 @@ from are never stored.
 """
 
 import dataclasses
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -13,12 +14,11 @@ from functools import partial
 from typing import Final
 
 import pyarrow as pa
-import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from diagnosis.facts.circumstances import History, add_measurements, read_history
 from diagnosis.facts.cluster_load import read_cluster_load
-from diagnosis.facts.memory_excess import MemoryExcess, find_memory_excess
+from diagnosis.facts.memory_excess import MIN_SHARE, MemoryExcess, find_memory_excess
 from diagnosis.findings import acceptance
 from diagnosis.findings.ranking import Evidence, build_findings, rank_findings
 from diagnosis.findings.status import Case, add_status, has_been_silent, list_unsupported
@@ -32,7 +32,7 @@ from diagnosis.problems.published import judge_evidence
 from diagnosis.problems.steps import insert_steps
 from diagnosis.proofs import baseline_check, changes, obstacles
 from diagnosis.proofs.selection import FixTests, Prover
-from featurestore.arrow_conversion import to_frame, to_records
+from featurestore.arrow_conversion import to_records
 from featurestore.incidents.history.claims import list_claims, mark_windows
 from featurestore.records.findings import CpuLimit, Finding, Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import RETENTION, REVISED_PERIOD
@@ -55,7 +55,7 @@ from rules.remedies.model.patches import read_mapping
 from rules.remedies.options.batch_pool import is_accepted_harm
 from rules.remedies.options.reserve import list_unprotected
 from rules.remedies.options.restrain import is_advisor
-from rules.remedies.plan import add_plan, build_state
+from rules.remedies.plan import add_plan, build_state, describe_state
 from rules.remedies.state import PlanState
 from rules.remedies.webhook_terms import choose_terms
 from rules.view.policy_settings import Mode
@@ -154,7 +154,7 @@ def complete_findings(
     claims = list_claims(evidence.incidents, _ALL_TIME)
     history = read_history(findings, mark_windows(windows, claims), options.memory_peaks)
     excess = _find_excess(history, evidence.period, options)
-    cluster, api_note = _read_cluster(findings, windows, options, has_risks=bool(excess))
+    cluster, api_note = _read_cluster(findings, history, options, has_risks=bool(excess))
     nodes = cluster.state.nodes if cluster else ()
     measured = earlier if options.keeps_measurements else None
     findings = add_measurements(findings, history, options.functions, nodes, measured)
@@ -166,7 +166,7 @@ def complete_findings(
     findings = add_callers_cost(join_findings(findings, evidence.incidents, unfelt, solved))
 
     # Find the changes, and test them.
-    state = build_state(findings, cluster, history.memory_peaks)
+    state = describe_state(findings, cluster, history.memory_peaks)
     courses = read_courses(findings.all_causes, evidence.loss, evidence.incidents, evidence.period)
     tests = FixTests(findings, courses, evidence.loss, evidence.incidents, history.measurements)
     memory = _update_changes(memory, state, history, earlier.until)
@@ -216,7 +216,7 @@ def _list_own_culprits(findings: Findings, cluster: Cluster | None, namespace: s
     nearby = [each for each in findings.findings if WorkloadName.parse(each.aggressor).namespace == namespace]
     if not namespace or not nearby:
         return set()
-    state = build_state(findings, cluster)
+    state = describe_state(findings, cluster)
     return {finding.aggressor for finding in nearby if is_advisor(state, finding)}
 
 
@@ -238,12 +238,14 @@ def _find_excess(
         allocatable = options.read_allocatable(searched)
     except ColocationError:
         return {}
+    if max(history.memory_peaks.values()) < MIN_SHARE * min(filter(None, allocatable.values()), default=math.inf):
+        return {}
     excess = find_memory_excess(measure_peaks(history.windows, searched.since), allocatable, read_held_peak)
     return {name: pods for name, pods in excess.items() if options.is_reported is None or options.is_reported(name)}
 
 
 def _read_cluster(
-    findings: Findings, windows: pa.Table, options: AssessmentOptions, *, has_risks: bool
+    findings: Findings, history: History, options: AssessmentOptions, *, has_risks: bool
 ) -> tuple[Cluster | None, str]:
     """Return the cluster's objects if anything needs them, or a note on why they could not be read."""
     victims = {subject.victim for subject in acceptance.list_acceptable(findings)}
@@ -256,7 +258,7 @@ def _read_cluster(
             f"The plan was made without the Kubernetes API ({error}), so placement, quotas, autoscalers, disruption"
             " budgets and the managers of the workloads were not checked."
         )
-    by_container = _find_throttled_containers(findings, windows, options.read_throttling)
+    by_container = _find_throttled_containers(findings, history, options.read_throttling)
     return Cluster.load(dataclasses.replace(state, throttling=by_container)), ""
 
 
@@ -401,15 +403,14 @@ def _read_accepted(cluster: Cluster, workload: str) -> str | None:
 
 
 def _find_throttled_containers(
-    findings: Findings, windows: pa.Table, read_throttling: ReadThrottling
+    findings: Findings, history: History, read_throttling: ReadThrottling
 ) -> dict[str, Mapping[str, Throttling]]:
     """Look into the most throttled pod of each workload that its limit slows down."""
     by_workload = {}
     for finding in findings.other_causes:
         if not isinstance(finding, CpuLimit):
             continue
-        rows = to_frame(windows.filter(pc.equal(windows["workload"], finding.victim)))
-        for _, worst in rows.nlargest(1, "throttled_ratio").iterrows():
+        for _, worst in history.rows(finding.victim).nlargest(1, "throttled_ratio").iterrows():
             end = worst["time"].to_pydatetime() + timedelta(seconds=worst["seconds"])
             period = Period(end - _THROTTLING_PERIOD, end)
             with suppress(ColocationError):  # The plan then says that the container is unknown.

@@ -150,7 +150,8 @@ def _open_collector(
 ) -> Iterator[Collector]:
     functions = read_functions(store, cluster)
     objects = read_current_objects(cluster, functions)
-    with closing(connect_prometheus(prometheus)) as source, store.session() as session:
+    # The queries are small, so further threads would only add CPU time.
+    with closing(connect_prometheus(prometheus)) as source, store.session(threads=1) as session:
         collector = _ScheduledCollector(settings, cluster.name, prometheus, session, source, objects, functions)
         yield collector
         collector.update_incidents(clock)  # The windows are stored by now.

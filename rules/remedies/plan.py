@@ -152,13 +152,20 @@ def _check_releases(state: PlanState) -> Iterator[str]:
             yield f"The same chart and values were used for {join_names(matches)}; write --chart {matches[0]}=PATH."
 
 
+def describe_state(
+    findings: Findings, cluster: Cluster | None, memory_peaks: Mapping[str, float] | None = None
+) -> PlanState:
+    """Return the present state, without any finding to resolve."""
+    cluster = cluster or Cluster.load(ClusterState())
+    usage = {each.workload: each for each in findings.cpu_usage}
+    return PlanState(findings, cluster, usage, shorten_names(findings), memory_peaks=memory_peaks or {})
+
+
 def build_state(
     findings: Findings, cluster: Cluster | None, memory_peaks: Mapping[str, float] | None = None
 ) -> PlanState:
     """Return the state before the first action."""
-    cluster = cluster or Cluster.load(ClusterState())
-    usage = {each.workload: each for each in findings.cpu_usage}
-    state = PlanState(findings, cluster, usage, shorten_names(findings), memory_peaks=memory_peaks or {})
+    state = describe_state(findings, cluster, memory_peaks)
     unresolved = []
     for finding in findings.all_causes:
         if not finding.needs_action or finding.is_consequence or state.is_fixed_at_origin(finding):

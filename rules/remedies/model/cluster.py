@@ -5,7 +5,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -156,13 +156,8 @@ class Cluster:
         path = POD_TEMPLATE_PATHS.get(kind_of(workload), ("spec", "template"))
         holder = self.controller(self.find_template_holder(workload))
         template = read_mapping(holder, *path)
-        if not read_mapping(template, "spec").get("containers"):
-            return {}
-        try:
-            pod_from_mapping(template)
-        except BadInput:
-            return {}
-        return template
+        has_containers = read_mapping(template, "spec").get("containers")
+        return template if has_containers and _can_parse(msgspec.json.encode(template)) else {}
 
     def pods_of(self, workload: str) -> Sequence[ScheduledPod]:
         """Return the pods of a workload that occupy a node."""
@@ -329,6 +324,15 @@ def resolve_percentage(value: int | str, total: int) -> float:
     if text.endswith("%"):
         return float(text[:-1]) * total / 100
     return int(text)
+
+
+@lru_cache  # A plan asks for the same few templates thousands of times.
+def _can_parse(template: bytes) -> bool:
+    try:
+        pod_from_mapping(msgspec.json.decode(template))
+    except BadInput:
+        return False
+    return True
 
 
 def create_pod(workload: str, manifest: Json) -> ScheduledPod:

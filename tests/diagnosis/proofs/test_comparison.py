@@ -12,10 +12,11 @@ from colocation_advisor.report.problems import outline_problems
 from diagnosis.findings.ranking import Evidence, shorten_names
 from diagnosis.harm.course import Course
 from diagnosis.problems.grouping import add_problems, list_problems
+from diagnosis.proofs.changes import select_changes
 from diagnosis.proofs.selection import FixTests
 from featurestore.loss.traffic import Measurements
 from featurestore.records.finding_parts import Action, ActionKind, FindingState, Harm, Severity
-from featurestore.records.findings import Dependency, Findings
+from featurestore.records.findings import CpuLimit, Dependency, Findings
 from featurestore.records.hourly_loss import HOURLY_LOSS
 from featurestore.records.incidents import HarmKind, Incident, IncidentConsumer, IncidentVictim, SharedResource
 from featurestore.records.proofs import ChangeKind, KnownChange
@@ -94,6 +95,14 @@ def test_the_promise_and_the_result_outlive_a_change_that_has_left_most_of_the_h
     [card] = outline_problems(failed, shorten_names(failed), list_problems(failed, failed.findings))
     assert 'Promised: 50 % less harm, for "Set a CPU limit of 500m".' in card.status
     assert "25 % less delay; shop/web took 100 ms before the change and 85 ms after it" in card.status
+
+
+@pytest.mark.parametrize("kind", [ChangeKind.NEW_NODE, ChangeKind.MOVE])
+def test_other_nodes_can_end_the_harm_of_a_neighbour_but_not_that_of_a_limit(kind: ChangeKind) -> None:
+    [pair] = list_incident_findings([BURST])
+    change = KnownChange(kind=kind, target=WEB if kind is ChangeKind.MOVE else "n3", at=BEGIN + 20 * MINUTE)
+    assert [each.kind for each in select_changes(pair, [change], BEGIN)] == [kind]
+    assert select_changes(CpuLimit(victim=WEB), [change], BEGIN) == []
 
 
 @pytest.mark.parametrize(("request_s", "state"), [(90, "active"), (110, "changed")])
