@@ -21,7 +21,7 @@ from featurestore.loss.traffic import Measurements
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import Action, ActionKind
 from featurestore.records.findings import Dependency, Finding, Findings
-from featurestore.records.hourly_loss import DAY, HOUR
+from featurestore.records.hourly_loss import DAY, HOUR, floor_hour
 from featurestore.records.incidents import Incident
 from featurestore.records.memory import Memory
 from featurestore.records.proofs import ChangeKind, FixVerdict, KnownChange, Promise, Proof
@@ -218,7 +218,7 @@ class Prover:
         if proof.verdict is FixVerdict.FIXED:
             is_shown = bool(proof.reliefs or proof.is_apart or finding.disruptions)
             # A later fit can move the last harm to the end of its hour.
-            has_returned = course.last_seen is not None and course.last_seen > change.at + HOUR
+            has_returned = course.last_seen is not None and course.last_seen > floor_hour(change.at) + HOUR
             still_holds = same is not None and same.verdict is FixVerdict.FIXED and not has_returned
             has_result = (has_ended_harm and is_shown) or still_holds
         else:

@@ -59,10 +59,9 @@ def test_tiny_workloads_get_no_nodes() -> None:
     assert "19m" in action.rejected[-1]
 
 
-def test_cheaper_steps_are_named_if_the_contention_is_unknown() -> None:
-    pressure, size = plan(build_findings(kind="unknown")).notes
+def test_a_cheaper_step_is_named_if_the_contention_is_unknown() -> None:
+    [pressure] = plan(build_findings(kind="unknown")).notes
     assert "CPU pressure" in pressure
-    assert "800m" in size
 
 
 @pytest.mark.parametrize(
