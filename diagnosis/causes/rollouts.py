@@ -57,7 +57,7 @@ def find_slow_revisions(
     """Return the revisions that are slower than their predecessors, in time order.
 
     Args:
-        windows: Rows of `pipeline.schemas.WINDOWS` of all workloads.
+        windows: Rows of `pipeline.schemas.WINDOWS` of all workloads, with all columns.
         claims: The claims of the incidents, whose windows are not compared.
         calls: The workloads that call each other, as (caller, callee).
     """

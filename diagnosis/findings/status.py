@@ -100,6 +100,12 @@ class Case:
         return self.is_untested and bool(self.finding.proof and self.finding.proof.change.is_remedy)
 
     @property
+    def is_quiet(self) -> bool:
+        """Whether a day has passed without harm. Measured harm that no fit could date has no known end."""
+        is_undated = self.course.last_seen is None and self.rating.level and self.rating.impact
+        return self.course.is_calm and not is_undated
+
+    @property
     def stays_listed(self) -> bool:
         """Whether it is listed in any period, because falling below a threshold is no proof."""
         return self.is_known or self.is_deliberate or not self.is_supported
@@ -144,7 +150,7 @@ RULES: Final = (
     Rule(lambda c: not c.is_supported, FindingState.WITHDRAWN, needs_action=False, may_alert=False),
     Rule(lambda c: c.course.is_outdated, FindingState.NOT_MEASURED),
     Rule(lambda c: c.is_untested and not c.course.is_forgotten, FindingState.CHANGED),
-    Rule(lambda c: c.course.is_calm, FindingState.QUIET),
+    Rule(lambda c: c.is_quiet, FindingState.QUIET),
     Rule(lambda c: c.verdict is FixVerdict.PARTLY_FIXED and c.is_attempt, FindingState.PARTLY_FIXED),
     Rule(lambda c: True, FindingState.ACTIVE, needs_action=True, may_alert=True, obstacle=""),
 )
@@ -156,9 +162,15 @@ def _decide(case: Case, column: str) -> Any:
 
 def add_status(findings: Findings, cases: Sequence[Case]) -> Findings:
     """Replace the findings by those of the cases, each with its status."""
-    listed = {case.finding.problem_id for case in cases if _decide(case, "is_listed")}
-    cases = [dataclasses.replace(case, has_listed_problem=case.finding.problem_id in listed) for case in cases]
-    return findings.with_causes(list(map(judge, cases)))
+    listed = [case.finding for case in cases if _decide(case, "is_listed")]
+    # A call that only the caller reports must not change the status of another workload's finding.
+    problems = {each.problem_id for each in listed if not isinstance(each, Dependency) or each.is_confirmed}
+    ids = {finding.id for finding in listed}
+    judged = []
+    for case in cases:
+        has_listed_problem = case.finding.id in ids or case.finding.problem_id in problems
+        judged.append(judge(dataclasses.replace(case, has_listed_problem=has_listed_problem)))
+    return findings.with_causes(judged)
 
 
 def judge(case: Case) -> Finding:

@@ -245,7 +245,8 @@ class MeasuredRange:
         ):
             usual_s = float(service.traffic.usual_s[self._minutes].sum())
             for subject, estimate in service.causes.estimates.items():
-                steady_s = float(np.maximum(estimate.cost_s - estimate.rise_s, 0.0)[self._minutes].sum())
+                is_counted = self._minutes & ~estimate.is_acute  # An incident is no steady cost.
+                steady_s = float(np.maximum(estimate.cost_s - estimate.rise_s, 0.0)[is_counted].sum())
                 if steady_s > MIN_SLOWDOWN * usual_s > 0:
                     shares[subject] = min(steady_s / usual_s, 1.0)
         return shares

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import pandas as pd
 import pyarrow as pa
+import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from featurestore.array_types import Floats, Ints
@@ -95,7 +96,8 @@ def find_changes(
         # Each run of batch work is placed again. The same holds for a workload that is often scaled to zero.
         missed = np.diff(np.searchsorted(all_times, times), prepend=-1) - 1
         if not is_batch(name) and not (missed * traffic.clock.window_minutes > _ABSENCE.seconds / 60).any():
-            states |= _read_placement(traffic, times, slot)
+            if WorkloadName.parse(name).kind != "daemonset":  # Its pods only follow the nodes.
+                states |= _read_placement(traffic, times, slot)
             changes += _find_removal(name, traffic, node_lives)
         settings[name] = {setting: own[-1].value for setting, own in states.items() if own}
         changes += _compare_states(name, states, earlier.get(name, {}))
@@ -110,11 +112,12 @@ def _list_node_lives(windows: pa.Table) -> pd.DataFrame:
 
 
 def _find_removal(name: str, traffic: Traffic, node_lives: pd.DataFrame) -> Iterator[KnownChange]:
-    """Yield the end of a workload's pods if its last node has gone on reporting. A Job or a bare pod just ends."""
-    last = traffic.windows.select(["time", "seconds", "node"]).slice(traffic.starts.argmax(), 1).to_pylist()[0]
-    end = last["time"] + timedelta(seconds=last["seconds"])
+    """Yield the end of a workload's pods if any of their nodes has gone on reporting. A Job or bare pod just ends."""
+    last = traffic.windows.select(["time", "seconds", "node"]).filter(traffic.starts == traffic.starts.max())
+    end = pc.max(last["time"]).as_py() + timedelta(seconds=pc.max(last["seconds"]).as_py())
+    reported_until = max(node_lives["max"].get(node, end) for node in last["node"].to_pylist())
     is_replicated = WorkloadName.parse(name).kind in ("deployment", "statefulset", "daemonset")
-    if is_replicated and node_lives["max"].get(last["node"], end) > end + _ABSENCE:
+    if is_replicated and reported_until > end + _ABSENCE:
         yield KnownChange(kind=ChangeKind.REMOVAL, target=name, at=end)
 
 

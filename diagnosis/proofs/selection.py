@@ -217,12 +217,16 @@ class Prover:
         # A cluster makes the other changes all the time, so some of them precede a calm by chance.
         if proof.verdict is FixVerdict.FIXED:
             is_shown = bool(proof.reliefs or proof.is_apart or finding.disruptions)
+            is_shown &= not (proof.is_apart and change.kind is ChangeKind.NEW_NODE)  # A move has parted them.
             # A later fit can move the last harm to the end of its hour.
-            has_returned = course.last_seen is not None and course.last_seen > floor_hour(change.at) + HOUR
+            end_of_hour = floor_hour(change.at + ROLLOUT) + HOUR
+            has_returned = course.last_seen is not None and course.last_seen > end_of_hour
             still_holds = same is not None and same.verdict is FixVerdict.FIXED and not has_returned
             has_result = (has_ended_harm and is_shown) or still_holds
+        elif proof.verdict is FixVerdict.PARTLY_FIXED:  # Other nodes have other loads, which can pass for a relief.
+            has_result = change.kind is ChangeKind.SCALING
         else:
-            has_result = proof.verdict is not FixVerdict.TOO_EARLY and change.kind is not ChangeKind.REVISION
+            has_result = proof.verdict is FixVerdict.NOT_FIXED and change.kind is not ChangeKind.REVISION
         return replace(proof, promise=promise) if is_attempt or has_result else None
 
     def _find_promise(self, finding: Finding, change: KnownChange, *, is_new: bool) -> Promise | None:

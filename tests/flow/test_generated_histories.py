@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.histories.checks import find_violations, observe
+from benchmarks.histories.checks import add_variants, find_violations, observe
 from benchmarks.histories.generator import draw_history
 from tests.support.prometheus import needs_prometheus
 
@@ -28,6 +28,13 @@ def test_a_fix_of_a_slowdown_is_proven_during_an_outage(tmp_path: Path) -> None:
     history = draw_history(112)
     assert [story.mechanism for story in history.stories] == ["outage", "evictions", "slowdown"]
     assert find_violations(*observe(history, tmp_path)) == {}
+
+
+@pytest.mark.slow
+def test_unconfirmed_calls_do_not_make_the_background_of_another_caller_need_an_action(tmp_path: Path) -> None:
+    history = draw_history(8009)
+    truth, outputs = observe(history, tmp_path)
+    assert find_violations(truth, add_variants(history, tmp_path, outputs)) == {}
 
 
 @needs_prometheus

@@ -12,7 +12,7 @@ from colocation_advisor.report.problems import outline_problems
 from diagnosis.findings.ranking import Evidence, shorten_names
 from diagnosis.harm.course import Course
 from diagnosis.problems.grouping import add_problems, list_problems
-from diagnosis.proofs.changes import select_changes
+from diagnosis.proofs.changes import find_changes, select_changes
 from diagnosis.proofs.selection import FixTests
 from featurestore.loss.traffic import Measurements
 from featurestore.records.finding_parts import Action, ActionKind, FindingState, Harm, Severity
@@ -103,6 +103,15 @@ def test_other_nodes_can_end_the_harm_of_a_neighbour_but_not_that_of_a_limit(kin
     change = KnownChange(kind=kind, target=WEB if kind is ChangeKind.MOVE else "n3", at=BEGIN + 20 * MINUTE)
     assert [each.kind for each in select_changes(pair, [change], BEGIN)] == [kind]
     assert select_changes(CpuLimit(victim=WEB), [change], BEGIN) == []
+
+
+@pytest.mark.parametrize(("kind", "changes"), [("deployment", [ChangeKind.MOVE]), ("daemonset", [])])
+def test_a_daemonset_does_not_move_when_a_node_is_replaced(kind: str, changes: list[ChangeKind]) -> None:
+    name = f"shop/{kind}/agent"
+    rows = {"time": [BEGIN + each * MINUTE for each in range(12)], "node": 6 * ["n1"] + 6 * ["n2"]}
+    windows = pa.Table.from_pandas(pd.DataFrame(rows | {"seconds": 60.0, "workload": name, "pod": "agent"}))
+    found, _ = find_changes(Measurements(windows), [name], {})
+    assert [change.kind for change in found] == changes
 
 
 @pytest.mark.parametrize(("request_s", "state"), [(90, "active"), (110, "changed")])
