@@ -19,6 +19,7 @@ CALM = {"slowdown": 0.0, "last_seen": None}
 HOURS = {
     "H": {"slowdown": 1.0},  # harm
     "c": CALM,  # busy and harmless
+    "u": CALM,  # felt harm, which the fit could not date
     "~": CALM | {"slowdown_error": 1.0},  # too noisy
     ".": CALM | {"slowdown": None},  # idle
     "?": CALM | {"slowdown": None, "is_measured": False},
@@ -31,7 +32,8 @@ def track(story, finding=PAIR, level=Severity.WARNING, **evidence):
     subject = dict(zip(SUBJECT, finding.subject, strict=False))
     rows = [hour_row("", "", len(story) - number) | subject | HOURS[letter] for number, letter in enumerate(story)]
     courses = read_courses([finding], table("hourly_loss", rows), [], Period(UNTIL - HOUR, UNTIL))
-    case = Case(finding=finding, course=courses[finding.id], rating=Rating(0.2, level), **evidence)
+    rating = Rating(0.2 if "H" in story or "u" in story else None, level)
+    case = Case(finding=finding, course=courses[finding.id], rating=rating, **evidence)
     [judged] = add_status(Findings(), [case]).all_causes
     return judged
 
@@ -59,6 +61,7 @@ def summarize(finding):
         ("??", "not_measured plan alert"),
         ("cc", "quiet plan"),
         ("c" * 73, "quiet"),
+        ("cu", "active plan"),
         ("~~", "active plan alert"),
     ],
 )
