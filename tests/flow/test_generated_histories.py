@@ -37,6 +37,13 @@ def test_unconfirmed_calls_do_not_make_the_background_of_another_caller_need_an_
     assert find_violations(truth, add_variants(history, tmp_path, outputs)) == {}
 
 
+@pytest.mark.slow
+def test_a_pod_that_was_replaced_in_an_outage_is_still_its_victim_after_a_gap(tmp_path: Path) -> None:
+    history = draw_history(8291)
+    assert [story.mechanism for story in history.stories] == ["slowdown", "evictions", "outage"]
+    assert find_violations(*observe(history, tmp_path)) == {}
+
+
 @needs_prometheus
 @pytest.mark.prometheus
 @pytest.mark.parametrize("seed", [10, 12], ids=["conntrack, lost cache, refilled gap", "crowding, evictions, gap"])
