@@ -2,7 +2,7 @@
 
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from time import monotonic
@@ -160,13 +160,22 @@ def _logger() -> Any:
     return structlog.get_logger("colocation_advisor.cli")
 
 
-def progress_bar() -> "Progress":
-    """Create a progress bar, which is disabled unless standard error is a terminal."""
-    from rich.console import Console
+def progress_bar(heading: Sequence[str] = ()) -> "Progress":
+    """Create a progress bar, which is disabled unless standard error is a terminal.
+
+    The lines in `heading`, including those that are added later, are shown above it and disappear with it.
+    """
+    from rich.console import Console, RenderableType
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+    from rich.text import Text
+
+    class ProgressWithHeading(Progress):
+        def get_renderables(self) -> Iterator[RenderableType]:
+            yield from (Text(escape_unprintable(line)) for line in heading)
+            yield from super().get_renderables()
 
     console = Console(stderr=True)
-    return Progress(
+    return ProgressWithHeading(
         TextColumn("{task.description}", markup=False),
         BarColumn(),
         MofNCompleteColumn(),

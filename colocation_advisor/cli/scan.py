@@ -173,13 +173,16 @@ def scan(
 
 
 def _run_scan(options: "ScanOptions") -> "ScanResult":
+    from colocation_advisor.report.incidents import preview_incidents
     from colocation_advisor.scanner.analysis import run_scan
 
-    with _explain_interruption(), progress_bar() as bar:
+    preview: list[str] = []
+    with _explain_interruption(), progress_bar(preview) as bar:
         return run_scan(
             options,
             lambda task, unit: track_progress(bar, task, unit),
             warn,
+            lambda incidents: preview.extend(preview_incidents(incidents)),
             None if bar.disable else _show_preview,
         )
 

@@ -6,6 +6,7 @@ from datetime import datetime
 from typing import Final
 
 from colocation_advisor.report.blocks import Block, IncidentStory, Paragraph, Section
+from diagnosis.findings.ranking import omit_kinds
 from featurestore.incidents.history.occurrences import group_repeats
 from featurestore.records.causes import CAUSES, Cause, IncidentCause
 from featurestore.records.findings import Findings
@@ -283,6 +284,19 @@ def _describe_victim(victim: IncidentVictim, resource: SharedResource | None, na
     if victim.request == 0 and (victim.disruptions or resource is SharedResource.CPU):
         subject += f", which has no {resource.label} request," if resource else ", which has no request,"
     return f"{subject} {' and '.join(parts) or 'was hurt'}."
+
+
+def preview_incidents(incidents: Sequence[Incident]) -> list[str]:
+    """Tell the newest incidents, other than pods' own failures, while a scan is still running."""
+    latest = [max(group, key=lambda each: each.last_seen) for group in group_repeats(incidents)]
+    latest = [each for each in latest if not each.concerns_one_pod]
+    latest.sort(key=lambda each: each.last_seen, reverse=True)
+    names = omit_kinds({name for incident in latest for name in incident.workloads})
+    lines = []
+    for incident in latest[:_MAX_NAMES]:
+        story = " ".join(tell_incident(incident, names, is_brief=True))
+        lines.append(f"{format_time(incident.start)}  {story}")
+    return ["Newest incidents; the full report follows.", *lines, ""] if lines else []
 
 
 def describe_repeats(group: Sequence[Incident], until: datetime | None) -> str:

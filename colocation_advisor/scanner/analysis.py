@@ -28,7 +28,7 @@ from diagnosis.place.service_rows import measure_services
 from featurestore.arrow_conversion import to_frame
 from featurestore.incidents.history.claims import list_claims, mark_windows
 from featurestore.incidents.history.loss import tabulate_loss
-from featurestore.incidents.history.occurrences import select_period
+from featurestore.incidents.history.occurrences import select_period, select_victims
 from featurestore.loss.attribution import KnownCause, list_causes
 from featurestore.loss.calls import list_call_claims, list_confirmed
 from featurestore.loss.windows import measure_windows
@@ -61,12 +61,14 @@ def run_scan(
     options: ScanOptions,
     start_task: StartTask = lambda name, unit: lambda done, total: None,
     announce: Callable[[str], None] = lambda message: None,
+    show_incidents: Callable[[Sequence[Incident]], None] = lambda incidents: None,
     show_preview: Callable[[Findings], None] | None = None,
 ) -> ScanResult:
     """Read a cluster's history from Prometheus, analyse it, and keep the result.
 
-    `announce` receives the size of a long scan, and warnings about charts. `show_preview` receives the findings of a
-    long scan's newest day before the other days are read. It does not change the result.
+    `announce` receives the size of a long scan, and warnings about charts. `show_incidents` receives the incidents
+    of the result before the fits begin. `show_preview` receives the findings of a long scan's newest day before the
+    other days are read. It does not change the result.
 
     Raises:
         BadInput: If an option is invalid, Prometheus cannot be found, or the cache cannot be written.
@@ -86,8 +88,9 @@ def run_scan(
         reported = options
         if options.workload is not None:
             workload = find_workload(options.workload, history.store, history.incidents)
+            show_incidents(select_victims(history.incidents, lambda name: name == workload))
             reported = replace(options, since=None, namespaces=())
-        result = _analyze(history, reported, start_task, baseline, charts)
+        result = _analyze(history, reported, start_task, show_incidents, baseline, charts)
         if history.windows:
             scan = _prepare_keeping(history, result)
             keep_scan(scan, reported)
@@ -121,7 +124,7 @@ def _preview(
     def start_preview_task(name: str, unit: str) -> Progress:
         return start_task(f"{name} the newest data", unit)
 
-    result = _analyze(history, options, start_preview_task, baseline=None, charts={})
+    result = _analyze(history, options, start_preview_task, lambda incidents: None, baseline=None, charts={})
     show(result.findings)
 
 
@@ -129,6 +132,7 @@ def _analyze(
     history: ScanHistory,
     options: ScanOptions,
     start_task: StartTask,
+    show_incidents: Callable[[Sequence[Incident]], None],
     baseline: Findings | None,
     charts: Mapping[str, ValuesFinder],
 ) -> ScanResult:
@@ -152,6 +156,8 @@ def _analyze(
         return not options.namespaces or workload.partition("/")[0] in options.namespaces
 
     incidents = select_period(history.incidents, options.since) if options.since else history.incidents
+    if options.workload is None:
+        show_incidents(select_victims(incidents, is_reported))
 
     claims = list_claims(history.incidents, period)
     plan = _plan_slices(history)
