@@ -449,6 +449,8 @@ class FixTest:
             level = _measure(self.finding.victim, self._victim, signal, compared, control, usual)
             if level and (earlier or _is_clear(level)):
                 _, weight = _read_signal(self._victim, signal)
+                if signal is Signal.LATENCY:  # Otherwise more failures next to the culprit would pass for a relief.
+                    weight = weight + np.fmax(self._victim.read("failed_requests"), 0.0)
                 return replace(
                     level, share=None if is_apart else float(weight[compared].sum() / weight[is_tested].sum())
                 )
