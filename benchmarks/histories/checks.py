@@ -260,7 +260,7 @@ def check_alerts_follow_problems(truth: Truth, outputs: Outputs) -> Iterator[str
     in_outage = {
         key.victim
         for key, finding in findings.items()
-        if key.kind == "conntrack" and finding["last_seen"] == report["until"]
+        if key.kind == "conntrack" and datetime.fromisoformat(finding["last_seen"]) > now - _LAG
     }
     recent = [harm for harm in recent if not (harm.key.kind == "compute" and harm.key.victim in in_outage)]
     disrupted = {harm.key for harm in recent if harm.harm not in ("latency", "waiting")}
