@@ -255,16 +255,8 @@ def check_alerts_follow_problems(truth: Truth, outputs: Outputs) -> Iterator[str
             yield f"the alert {alert['summary']!r} has no problem with the culprit {alert['aggressor']!r}"
     alerted = Counter((alert["namespace"], alert["aggressor"], alert["kind"]) for alert in alerts)
     recent = [harm for harm in truth.harms if now - to_time(harm.step) < timedelta(minutes=30) - _LAG]
-    findings = index_findings(report)
-    # A failed request counts once. During an outage, it belongs to that outage, and to its alert.
-    in_outage = {
-        key.victim
-        for key, finding in findings.items()
-        if key.kind == "conntrack" and datetime.fromisoformat(finding["last_seen"]) > now - _LAG
-    }
-    recent = [harm for harm in recent if not (harm.key.kind == "compute" and harm.key.victim in in_outage)]
     disrupted = {harm.key for harm in recent if harm.harm not in ("latency", "waiting")}
-    for key, finding in findings.items():
+    for key, finding in index_findings(report).items():
         count = alerted[key.victim.partition("/")[0], key.aggressor, key.kind]
         last_hour = [
             harm for harm in truth.harms if harm.key == key and now - to_time(harm.step) < timedelta(hours=1)
