@@ -123,6 +123,7 @@ def update_alerts(
     failures = _date_failures(loss)
     earlier = {(alert.problem, alert.namespace): alert for alert in previous}
     alerts = []
+    reported: set[tuple[str, str]] = set()
     for problem in findings.problems:
         by_namespace = defaultdict(list)
         is_own = any(culprit in own_workloads for culprit in problem.culprits)
@@ -133,7 +134,11 @@ def update_alerts(
         for namespace, own in by_namespace.items():
             old = earlier.get((problem.id, namespace))
             watch = _Watch(old, [alert for alert in previous if alert.namespace == namespace], occurrences, options)
-            if triggers := list(watch.list_triggers(own, delays, failures)):
+            triggers = list(watch.list_triggers(own, delays, failures))
+            if not watch.is_firing:
+                triggers = [each for each in triggers if not _is_duplicate(each, reported, options.threshold)]
+            if triggers:
+                reported.update((name, each.finding.victim) for each in triggers for name in each.finding.incidents)
                 alert = _open_alert(problem, namespace, triggers, options)
                 alert = replace(alert, is_repeat=any(map(watch.is_repeat, triggers)))
                 alerts.append(_continue_alert(old, alert, silenced, now) if old else alert)
@@ -141,6 +146,17 @@ def update_alerts(
     present = {finding.id for finding in findings.all_causes}
     remembered = [alert for alert in earlier.values() if not present.isdisjoint(alert.linked)]
     return alerts + [alert if alert.has_ended(now) else replace(alert, ends_at=now) for alert in remembered]
+
+
+def _is_duplicate(trigger: _Trigger, reported: Collection[tuple[str, str]], threshold: float) -> bool:
+    """Return whether a trigger is only a slow replica for which another culprit of the same incident alerts.
+
+    Each culprit has its own share of the impact, but all of them have the replica's whole latency. `reported` holds
+    the incidents and victims of the more urgent problems that alert.
+    """
+    if trigger.incident is None or trigger.harm not in _DELAYS or trigger.impact >= threshold:
+        return False
+    return (trigger.incident.id, trigger.finding.victim) in reported
 
 
 def _date_failures(loss: pa.Table) -> dict[Subject, datetime]:

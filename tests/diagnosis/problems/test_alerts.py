@@ -106,6 +106,17 @@ def test_an_incident_fires_at_once_and_for_30_minutes() -> None:
     assert (alert.name, alert.starts_at, alert.ends_at) == ("ColocationIncident", at(2), at(30))
 
 
+@pytest.mark.parametrize(
+    ("incident", "share", "count"),
+    [(BURST, 0.1, 1), (replace(BURST, node="other"), 0.1, 2), (BURST, 1.0, 2)],
+    ids=["one incident", "two incidents", "each with an impact of 33 %"],
+)
+def test_a_slow_replica_alerts_for_one_culprit_of_its_incident(incident, share: float, count: int) -> None:
+    second = replace(IN_BURST, aggressor="batch/deployment/second", incidents=[incident.id])
+    loss = plant((range(-5, 0), 5), victims=(IN_BURST, second), share=share)
+    assert len(update(2, [], IN_BURST, second, loss=loss, incidents=(BURST, incident))) == count
+
+
 def test_an_update_with_an_earlier_time_does_not_end_a_new_alert() -> None:
     [alert] = update(1, update(2, [], IN_BURST, loss=SHORT_DELAY), IN_BURST, loss=SHORT_DELAY)
     assert alert.is_firing(at(5))
