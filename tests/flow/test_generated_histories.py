@@ -48,8 +48,9 @@ def test_a_pod_that_was_replaced_in_an_outage_is_still_its_victim_after_a_gap(tm
 def test_more_failures_do_not_make_an_ineffective_change_a_partial_fix(tmp_path: Path) -> None:
     history = draw_history(8414)
     assert [story.ending for story in history.stories] == ["ineffective", "continues"]
-    _, outputs = observe(history, tmp_path)
+    truth, outputs = observe(history, tmp_path)
     assert {finding["state"] for finding in outputs.reports["service"]["findings"]} == {"active"}
+    assert find_violations(truth, outputs) == {}
 
 
 @needs_prometheus

@@ -532,6 +532,22 @@ def test_a_burst_after_unexplained_errors_is_neither_blamed_nor_cleared(has_witn
     assert [suspect.workload for suspect in slowdown.suspects] == ["a/deployment/hog"]
 
 
+@pytest.mark.parametrize(("in_burst", "of_hog"), [(10, 0), (16, 6 * 300)])
+def test_a_burst_during_an_outage_gets_only_the_failures_that_it_added(in_burst: int, of_hog: int) -> None:
+    """Of 20 requests a second, 10 fail during an outage of 40 minutes. The burst lasts for 300 s."""
+    node, web, hog, _ = sketch()
+    outage = slice(30, 110)
+    node.series[CONNTRACK.used][outage] = 1e5
+    web[P.FAILED_REQUESTS][outage] = 10
+    web[P.FAILED_REQUESTS][BURST] = in_burst
+    web[P.REQUESTS][:] = 20 - web[P.FAILED_REQUESTS]
+    web[P.REQUEST_TIME][:] = 0.05 * web[P.REQUESTS]
+    hog[P.CPU][BURST] = 7.4
+    slow_down(web)
+    failures = {each.resource: each.victims[0].failed_requests for each in find_incidents(node.build())}
+    assert failures == {"conntrack": 10 * 2400, "cpu": of_hog}
+
+
 @pytest.mark.parametrize("n_idle", [0, 5, 15])
 def test_idle_workloads_do_not_get_the_largest_victim_blamed_for_a_slow_node(n_idle: int) -> None:
     node = SketchedNode()
