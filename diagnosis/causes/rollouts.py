@@ -52,7 +52,11 @@ _COLUMNS: Final = [*_LATENCY_COLUMNS, *_CONDITIONS, *_CPU_WAITS, *_OTHER_WAITS]
 
 
 def find_slow_revisions(
-    windows: pa.Table, claims: Sequence[ClaimedTime] = (), calls: Collection[tuple[str, str]] = ()
+    windows: pa.Table,
+    claims: Sequence[ClaimedTime] = (),
+    calls: Collection[tuple[str, str]] = (),
+    since: datetime | None = None,
+    earlier: Collection[SlowRevision] = (),
 ) -> list[SlowRevision]:
     """Return the revisions that are slower than their predecessors, in time order.
 
@@ -60,6 +64,8 @@ def find_slow_revisions(
         windows: Rows of `pipeline.schemas.WINDOWS` of all workloads, with all columns.
         claims: The claims of the incidents, whose windows are not compared.
         calls: The workloads that call each other, as (caller, callee).
+        since: The rollouts before this time have been compared already.
+        earlier: The slow revisions among those. Only their end is measured again.
     """
     start_s = to_micros(windows["time"]) / 1e6
     reach_s = SlowRevision.COMPARED.total_seconds()
@@ -70,24 +76,37 @@ def find_slow_revisions(
         str(name): list_rollouts(zip(pods["pod"], pods["start_s"], pods["end_s"], strict=True))
         for name, pods in serving.groupby("workload")
     }
+    since_s = since.timestamp() if since else -math.inf
+    known = {(each.workload, each.start.timestamp()): (each.old_latency_s, each.latency_s) for each in earlier}
+
+    def measure_slowdown(workload: str, own: pd.DataFrame, rollout: Rollout) -> tuple[float, float] | None:
+        if rollout.start_s < since_s:
+            return known.get((workload, rollout.start_s))
+        if not _has_step(own, rollout):
+            return None
+        nearby = mark_windows(windows.filter(np.abs(start_s - rollout.start_s) < reach_s), claims)
+        comparison = _compare_revisions(_describe_conditions(nearby, workload), rollout)
+        if comparison is None:
+            return None
+        old_s, new_s, needs_more_cpu = comparison
+        others = _Others(nearby, rollouts_of, calls)
+        # Waiting for a backend takes no CPU time.
+        if not needs_more_cpu and others.have_slowed(workload, rollout, math.log(new_s / old_s)):
+            return None
+        return old_s, new_s
+
     revisions = []
     for workload, rollouts in rollouts_of.items():
-        if not rollouts or is_batch(workload):
+        has_news = any(each.start_s >= since_s or (workload, each.start_s) in known for each in rollouts)
+        if not has_news or is_batch(workload):
             continue
         own = _read_latencies(windows.select(_LATENCY_COLUMNS).take(rows_of[workload]))
         limit_s = math.inf  # The start of the next slow revision
         for rollout in reversed(rollouts):
-            if not _has_step(own, rollout):
+            latencies = measure_slowdown(workload, own, rollout)
+            if latencies is None:
                 continue
-            nearby = mark_windows(windows.filter(np.abs(start_s - rollout.start_s) < reach_s), claims)
-            comparison = _compare_revisions(_describe_conditions(nearby, workload), rollout)
-            if comparison is None:
-                continue
-            old_s, new_s, needs_more_cpu = comparison
-            others = _Others(nearby, rollouts_of, calls)
-            # Waiting for a backend takes no CPU time.
-            if not needs_more_cpu and others.have_slowed(workload, rollout, math.log(new_s / old_s)):
-                continue
+            old_s, new_s = latencies
             end_s = _find_end(own[own["start_s"] < limit_s], rollout, rollouts, math.sqrt(old_s * new_s))
             start, end = (datetime.fromtimestamp(at, UTC) for at in (rollout.start_s, end_s))
             revisions.append(SlowRevision(workload, rollout.revision, start, end, old_s, new_s))

@@ -21,14 +21,10 @@ from scipy import special
 from featurestore import microseconds
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.arrow_conversion import (
-    TIME,
-    factorize_rows,
-    from_codes,
     to_codes,
     to_floats,
     to_frame,
     to_micros,
-    unique_strings,
 )
 from featurestore.loss.conditions import Conditions, NodeTraits
 from featurestore.loss.traffic import Measurements
@@ -116,8 +112,12 @@ class MeasuredValue(NamedTuple):
 class History:
     """The windows of some workloads.
 
-    Each also has a `place`, which numbers the combinations of time and node, the `requested_cpus` of all pods there,
-    and `busy_cpus`, their usage in cores including CPU steal.
+    Each also has the `place` of `Measurements`, the `requested_cpus` of all pods there, and `busy_cpus`, their usage
+    in cores including CPU steal.
+
+    Attributes:
+        windows: The windows of all workloads.
+        measurements: The same by minute.
     """
 
     def __init__(
@@ -128,10 +128,11 @@ class History:
             if field.name not in windows.column_names:
                 windows = windows.append_column(field, pa.nulls(len(windows), field.type))
         self.windows = windows
-        place, totals = _sum_by_place(windows)
-        positions = _sort_selected(windows, workloads)
-        rows = _take_rows(windows, positions)
-        place = place[positions]
+        self.measurements = Measurements(windows)
+        totals = _describe_places(self.measurements)
+        positions = _sort_selected(self.measurements.windows, workloads)
+        rows = _take_rows(self.measurements.windows, positions)
+        place = self.measurements.places[positions]
         stolen = rows["node_steal_ratio"] * rows["node_cpu_cores"]
         rows["place"] = place
         rows["busy_cpus"] = read_column(totals, "cpu_cores")[place] + stolen.fillna(0)
@@ -162,11 +163,6 @@ class History:
     def memory_peaks(self) -> dict[str, float]:
         """The most memory that one pod of each workload used, including the workloads that were not selected."""
         return dict(self._memory_peaks or index_memory_peaks(measure_peaks(self.windows)))
-
-    @cached_property
-    def measurements(self) -> Measurements:
-        """The same windows by minute."""
-        return Measurements(self.windows)
 
     def find_main_fact(self, workload: str, period: Period, traits: NodeTraits) -> Fact | None:
         """Return the main way in which a workload differed from its usual state in a period, if there is any."""
@@ -262,17 +258,15 @@ class History:
         return max(rows["time"][differs], default=None)
 
 
-def _sum_by_place(windows: pa.Table) -> tuple[Ints, pd.DataFrame]:
-    """Return each window's place, and the time, node, CPU usage and CPU requests of each place."""
-    nodes = unique_strings(windows["node"])
-    keys, place = factorize_rows(to_micros(windows["time"]), to_codes(windows["node"], nodes))
-    time, node = keys.T
-    totals = to_frame(pa.table({"time": pa.array(time, TIME), "node": from_codes(node, nodes)}))
+def _describe_places(cluster: Measurements) -> pd.DataFrame:
+    """Return the time, node, CPU usage and CPU requests of each place."""
+    any_row = np.zeros(cluster.places.max(initial=-1) + 1, np.int64)
+    any_row[cluster.places] = np.arange(len(cluster.places))
+    totals = to_frame(cluster.windows.select(["time", "node"]).take(any_row))
     for name in ("cpu_cores", "cpu_request_cores"):
-        values = to_floats(windows[name])
-        is_known = np.bincount(place, ~np.isnan(values)) > 0
-        totals[name] = np.where(is_known, np.bincount(place, np.nan_to_num(values)), np.nan)
-    return place, totals
+        is_known = np.bincount(cluster.places, ~np.isnan(to_floats(cluster.windows[name]))) > 0
+        totals[name] = np.where(is_known, cluster.sum_by_place(name), np.nan)
+    return totals
 
 
 def _sort_selected(windows: pa.Table, workloads: Collection[str]) -> Ints:

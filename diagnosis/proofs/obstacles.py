@@ -25,11 +25,11 @@ def describe_finished_job(
     `is_finished` is what the API says of the Job now. Missing samples alone do not show that a Job has finished.
     """
     aggressor = finding.subject.aggressor
-    rows = history.rows(aggressor)
     kind = _ONE_OFF_KINDS.get(WorkloadName.parse(aggressor).kind)
     is_job = WorkloadName.parse(aggressor).kind == "job"
     if kind is None or (is_job and not is_finished):
         return ""
+    rows = history.rows(aggressor)
     sentence = f"The culprit is a {kind} that has finished, and no other run of it is known."
     if rows.empty:  # Its run is older than the windows.
         return sentence if earlier and earlier.obstacle == sentence else ""

@@ -319,6 +319,7 @@ class Measurements:
         windows: Rows of `pipeline.schemas.WINDOWS`, sorted by workload. Each also has a `place`, which numbers the
             combinations of time and node, and `node_usage_cores`, the CPU usage there. Rows without a workload count
             towards that usage.
+        places: The column `place`.
     """
 
     def __init__(self, windows: pa.Table) -> None:
@@ -329,7 +330,7 @@ class Measurements:
         usage = np.fmax(of_pods, _read_column(windows, "node_busy_ratio") * _read_column(windows, "node_cpu_cores"))
         self.windows = windows.append_column("place", pa.array(place))
         self.windows = self.windows.append_column("node_usage_cores", pa.array(usage))
-        self._places = place
+        self.places = place
         names = unique_strings(windows["workload"])
         bounds = np.searchsorted(to_codes(windows["workload"], names), np.arange(len(names) + 1)).tolist()
         self._rows_of = dict(zip(names.to_pylist(), pairwise(bounds), strict=True))
@@ -348,7 +349,7 @@ class Measurements:
     def sum_by_place(self, column: str) -> Floats:
         """Return the sum of a column over all pods of each place."""
         values = np.nan_to_num(_read_column(self.windows, column))
-        return np.bincount(self._places, values).astype(np.float64)
+        return np.bincount(self.places, values).astype(np.float64)
 
     def measure_nearby(self, workload: str, column: str, victim: Traffic) -> Floats:
         """Return a workload's usage on the nodes of a victim, summed over its pods and their time."""

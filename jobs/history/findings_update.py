@@ -183,7 +183,7 @@ def assess_store(
         # The snapshot has only the newest incidents, and single hours for only a month. A fix can be older.
         incidents = store.read(lambda con: incident_queries.read_incidents(con, cluster, period.until - RETENTION))
         if newest and read:
-            revisions = _find_revisions(store, cluster, read, windows, incidents, previous or Findings())
+            revisions = _find_revisions(store, cluster, read, since, windows, incidents, previous or Findings())
             evidence = dataclasses.replace(evidence, revisions=revisions)
             _update_services(store, cluster, Period(since or newest.since, newest.until), windows, evidence)
         loss = store.read(
@@ -231,13 +231,19 @@ def _choose_windows(store: Store, cluster: str, now: datetime) -> tuple[Period |
 
 
 def _find_revisions(
-    store: Store, cluster: str, period: Period, windows: pa.Table, incidents: Sequence[Incident], previous: Findings
+    store: Store,
+    cluster: str,
+    period: Period,
+    since: datetime | None,
+    windows: pa.Table,
+    incidents: Sequence[Incident],
+    previous: Findings,
 ) -> list[SlowRevision]:
-    """Return the slow revisions in the windows of a period, and those that were found before it."""
+    """Return the slow revisions in the windows of a period or `since` a time, and those that were found before."""
     calls = store.read(lambda con: queries.read_workload_calls(con, cluster))
-    revisions = rollouts.find_slow_revisions(windows, list_claims(incidents, period), calls)
-    current = {(each.workload, each.start) for each in revisions}
     earlier = [each for cause in previous.other_causes if isinstance(cause, SlowRollout) for each in cause.revisions]
+    revisions = rollouts.find_slow_revisions(windows, list_claims(incidents, period), calls, since, earlier)
+    current = {(each.workload, each.start) for each in revisions}
     for revision in earlier:
         is_out_of_reach = revision.start < period.since + SlowRevision.COMPARED
         is_decided = revision.start < period.until - 2 * SlowRevision.COMPARED

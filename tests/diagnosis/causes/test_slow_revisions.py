@@ -37,6 +37,15 @@ def test_a_rollout_shares_the_delay_with_other_causes_for_one_day() -> None:
     assert sum(loss["request_s"].to_pylist()) == pytest.approx(1392 * share)
 
 
+def test_a_rollout_that_has_been_compared_keeps_its_result_and_gets_a_new_end() -> None:
+    rows = build_windows()
+    windows, _ = convert_windows(rows)
+    [earlier] = find_slow_revisions(convert_windows(rows[rows["time"] < START + 340 * HOUR / 60])[0])
+    [revision] = find_slow_revisions(windows, since=earlier.end, earlier=[earlier])
+    assert (revision.end - revision.start, revision.added_s) == (58 * HOUR / 60, earlier.added_s)
+    assert find_slow_revisions(windows, since=earlier.end) == []
+
+
 @pytest.mark.parametrize(("factor", "minutes"), [(1.0, 58), (0.5, 38)])
 def test_the_next_revision_ends_the_loss_only_if_it_is_fast_again(factor: float, minutes: int) -> None:
     rows = build_windows()
