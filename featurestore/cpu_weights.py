@@ -16,7 +16,7 @@ from featurestore.array_types import Floats, Mask, Singles
 #: The kubelet gives a pod without a CPU request the weight of this many cores.
 _MIN_CORES: Final = 0.002
 #: With cgroup v2, any request of up to this many cores gets the lowest weight.
-_LOWEST_WEIGHT_CORES: Final = 0.026
+LOWEST_WEIGHT_CORES: Final = 0.026
 
 
 def find_weight(cpu_request: Floats | Singles, memory_request: Floats | Singles) -> Floats:
@@ -33,7 +33,7 @@ def find_weight(cpu_request: Floats | Singles, memory_request: Floats | Singles)
 
 def round_up(weight: Floats) -> Floats:
     """Return the most that pods can weigh. With cgroup v2, ten pods of 1m each weigh as much as ten of 26m."""
-    return np.where(weight > 0, np.maximum(weight, _LOWEST_WEIGHT_CORES), weight)
+    return np.where(weight > 0, np.maximum(weight, LOWEST_WEIGHT_CORES), weight)
 
 
 def measure_priority(weight: Floats, victim_weight: Floats | float, may_be_guaranteed: Mask) -> Floats:

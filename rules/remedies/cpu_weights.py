@@ -15,12 +15,11 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from featurestore.cpu_weights import LOWEST_WEIGHT_CORES
 from featurestore.records.findings import NoisyNeighbour, Subject
 from rules.remedies.model.pod_cpu import Qos, classify_qos, read_amounts, read_running
 from rules.remedies.state import UNCERTAIN_GAIN, PlanState, is_cpu_wait, share_on_node
 
-#: With cgroup v2, all smaller requests can get the same weight.
-_MIN_WEIGHT_CORES: Final = 0.025
 #: A victim that needs more than its share queues without bound. This bounds its wait instead.
 _MIN_SPARE_SPEED: Final = 0.02
 #: The model does not explain a slowdown that exceeds its wait by this factor.
@@ -37,8 +36,8 @@ class Demand(NamedTuple):
 def predict_wait(victim: Demand, aggressor: Demand) -> float:
     """Return the time that the victim waits for a CPU next to the busy aggressor, relative to its latency alone."""
     cores = max(1.0, 2 * victim.usage)  # A service is assumed to spread so that no core is more than half full.
-    weight = max(victim.request, _MIN_WEIGHT_CORES) / cores
-    rival = max(aggressor.request, _MIN_WEIGHT_CORES) / max(1.0, aggressor.usage)
+    weight = max(victim.request, LOWEST_WEIGHT_CORES) / cores
+    rival = max(aggressor.request, LOWEST_WEIGHT_CORES) / max(1.0, aggressor.usage)
     load = victim.usage / cores
     speed = weight / (weight + rival)
     spare_speed = max(speed - load, _MIN_SPARE_SPEED)
