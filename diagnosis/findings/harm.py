@@ -2,7 +2,6 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from datetime import datetime
 from typing import Any, Final
 
 import msgspec
@@ -13,6 +12,7 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from diagnosis.findings.status import rate_period
+from diagnosis.harm.course import Span, join_spans
 from diagnosis.harm.impact import rate_harm
 from diagnosis.harm.loss_rows import NAMES, index_subjects, select_causes, select_loss
 from diagnosis.place.dependencies import add_callers_cost
@@ -167,7 +167,7 @@ def sum_harm(findings: Findings, loss: pa.Table, period: Period) -> Findings:
         findings.with_causes(causes),
         lost_time=_build_account(loss, "request_s", findings.days),
         waiting=_build_account(loss, "wait_s", findings.days),
-        gaps=_join_gaps(loss),
+        gaps=_list_gaps(loss),
     )
 
 
@@ -188,16 +188,9 @@ def _count_measured_hours(loss: pa.Table) -> dict[tuple[str, str], int | None]:
     return {(row["victim"], row["aggressor"]): row["is_measured_sum"] for row in counts.to_pylist()}
 
 
-def _join_gaps(loss: pa.Table) -> list[tuple[datetime, datetime]]:
-    gaps: list[tuple[datetime, datetime]] = []
-    for hour in sorted(
-        loss.select(["cause", "hour"]).filter(pc.field("cause") == Remainder.NO_DATA.value)["hour"].to_pylist()
-    ):
-        start = hour
-        if gaps and gaps[-1][1] == hour:
-            start, _ = gaps.pop()
-        gaps.append((start, hour + HOUR))
-    return gaps
+def _list_gaps(loss: pa.Table) -> list[Span]:
+    rows = loss.select(["cause", "hour"]).filter(pc.field("cause") == Remainder.NO_DATA.value)
+    return join_spans((hour, hour + HOUR) for hour in rows["hour"].to_pylist())
 
 
 def _build_account(loss: pa.Table, measure: str, days: float) -> Account | None:

@@ -6,6 +6,7 @@ Only hours in which the victim was measured count as calm, so missing data is ne
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from itertools import pairwise
 from typing import Final
 
 import numpy as np
@@ -165,10 +166,15 @@ def _read_course(
 
 def _list_pauses(spans: Iterable[Span]) -> dict[datetime, timedelta]:
     """Return the length of each pause between some spans, by its end."""
-    pauses = {}
-    reached = None
+    return {start: start - earlier_end for (_, earlier_end), (start, _) in pairwise(join_spans(spans))}
+
+
+def join_spans(spans: Iterable[Span], min_pause: timedelta = timedelta.resolution) -> list[Span]:
+    """Sort spans, and join those that overlap or touch, or between which the pause is shorter than `min_pause`."""
+    joined: list[Span] = []
     for start, end in sorted(spans):
-        if reached and start > reached:
-            pauses[start] = start - reached
-        reached = max(end, reached or end)
-    return pauses
+        if joined and start - joined[-1][1] < min_pause:
+            start, earlier_end = joined.pop()
+            end = max(end, earlier_end)
+        joined.append((start, end))
+    return joined

@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from diagnosis.harm.course import Span
+from diagnosis.harm.course import Span, join_spans
 from diagnosis.harm.loss_rows import index_subjects, select_causes, select_loss
 from featurestore.arrow_conversion import to_floats
 from featurestore.incidents.history import loss as incident_loss
@@ -44,7 +44,7 @@ def list_harm_periods(findings: Findings, problems: Sequence[Problem], loss: pa.
     for problem in problems:
         ids = set(problem.incidents)
         spans[problem.id] += [(each.start, each.last_seen) for each in findings.incidents if each.id in ids]
-    return {problem.id: _join_spans(spans[problem.id], period) for problem in problems}
+    return {problem.id: _join_within(spans[problem.id], period) for problem in problems}
 
 
 def _list_lossy_minutes(
@@ -77,17 +77,8 @@ def _list_lossy_minutes(
             yield finding.problem_id, (datetime.fromtimestamp(60 * start, UTC), datetime.fromtimestamp(60 * end, UTC))
 
 
-def _join_spans(spans: Iterable[Span], period: Period) -> list[Span]:
+def _join_within(spans: Iterable[Span], period: Period) -> list[Span]:
     """Cut spans to a period, and join those that overlap or nearly touch."""
     min_pause: timedelta = _MIN_PAUSE_SHARE * (period.until - period.since)
-    joined: list[Span] = []
-    for start, end in sorted(spans):
-        start = max(start, period.since)
-        end = min(end, period.until)
-        if start > end:
-            continue
-        if joined and start - joined[-1][1] < min_pause:
-            start, earlier_end = joined.pop()
-            end = max(end, earlier_end)
-        joined.append((start, end))
-    return joined
+    cut = [(max(start, period.since), min(end, period.until)) for start, end in spans]
+    return join_spans([(start, end) for start, end in cut if start <= end], min_pause)
