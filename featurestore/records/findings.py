@@ -220,7 +220,7 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
     @property
     def subject(self) -> Subject:
         """What identifies this finding."""
-        return Subject(self.cause, self.victim)
+        return Subject(self.cause, self.victim, kind=self.kind)
 
     @property
     def problem_subject(self) -> Subject:
@@ -359,11 +359,6 @@ class OwnMemory(_Finding, frozen=True, kw_only=True, tag=Cause.OWN_MEMORY.value)
 
     usage: IncidentConsumer | None = None
 
-    @property
-    def subject(self) -> Subject:
-        """What identifies this finding."""
-        return Subject(self.cause, self.victim, kind=self.kind)
-
 
 class MemoryLimit(_Finding, frozen=True, kw_only=True, tag=Cause.MEMORY_LIMIT.value):
     """A workload whose containers were killed at their own memory limit at least twice.
@@ -377,11 +372,6 @@ class MemoryLimit(_Finding, frozen=True, kw_only=True, tag=Cause.MEMORY_LIMIT.va
     limit: float | None = None
     containers: list[str] = []
     grew_steadily: bool = False
-
-    @property
-    def subject(self) -> Subject:
-        """What identifies this finding."""
-        return Subject(self.cause, self.victim, kind=self.kind)
 
 
 class Unexplained(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.UNEXPLAINED.value):
