@@ -291,7 +291,9 @@ def _first_row(rows: list[dict[str, Any]]) -> dict[str, Any]:
     return rows[0] if rows else {}
 
 
-def _overlaps_by_node(store: Store, pair: Mapping[str, Any], cluster: str, since: datetime) -> list[dict[str, Any]]:
+def _overlaps_by_node(
+    store: Store, pair: Mapping[str, Any], cluster: str, since: datetime
+) -> list[Mapping[str, Any]]:
     """Count, per node, the victim's activations that ran at the same time as the aggressor."""
     victim, aggressor = (
         store.read(
@@ -299,10 +301,7 @@ def _overlaps_by_node(store: Store, pair: Mapping[str, Any], cluster: str, since
         )
         for role in ("victim", "aggressor")
     )
-    overlaps: list[dict[str, Any]] = count_overlaps_by_node(
-        victim, aggressor, same=pair["victim"] == pair["aggressor"]
-    ).to_pylist()
-    return overlaps
+    return count_overlaps_by_node(victim, aggressor, same=pair["victim"] == pair["aggressor"])
 
 
 def require_namespace(snapshot: Snapshot, cluster: str, name: str, parameter: str = "--namespace") -> Namespace:

@@ -14,16 +14,14 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from featurestore.arrow_conversion import TEXT, TIME, from_codes, to_codes, to_micros, unique_strings
+from featurestore.arrow_conversion import to_codes, to_micros, unique_strings
 from featurestore.functions.pairs.systematic_error import SYSTEMATIC_ERROR, Z_90, evidence_factor_to_halve
+from featurestore.microseconds import from_micros
 from featurestore.records.hourly_loss import DAY_S
 from featurestore.records.verdicts import PairStatus, Reason, Verdict
 from pipeline.formats import format_percent, format_slowdown
 
 Row = Mapping[str, Any]
-
-#: Per node: the first and last start of the victim's activations that overlapped with the aggressor, and their count.
-OVERLAP_SCHEMA = pa.schema([("node", TEXT), ("from", TIME), ("to", TIME), ("runs", pa.int64())])
 
 #: Effects beyond this many standard errors are reported as significant.
 _SIGNIFICANT_Z = 2.0
@@ -43,7 +41,7 @@ class PairFacts:
         fit: The victim's row in the detail table fits.
         covariates: The effect of each covariate on the victim.
         baseline_ms: The victim's baseline duration by node type.
-        overlaps_by_node: Rows of `OVERLAP_SCHEMA`, each with its node_type.
+        overlaps_by_node: The rows of `count_overlaps_by_node`, each with its node_type.
         node_types: The cluster's node types.
         nodes: The cluster's number of nodes.
         min_runs: Activations that a victim needs to be fitted.
@@ -155,7 +153,7 @@ def describe_missing_data(facts: PairFacts) -> Iterator[str]:
     yield from _describe_missing_coverage(facts)
 
 
-def count_overlaps_by_node(victim: pa.Table, aggressor: pa.Table, *, same: bool = False) -> pa.Table:
+def count_overlaps_by_node(victim: pa.Table, aggressor: pa.Table, *, same: bool = False) -> list[Row]:
     """Count the victim's activations that overlapped with the aggressor on each node.
 
     Args:
@@ -164,7 +162,8 @@ def count_overlaps_by_node(victim: pa.Table, aggressor: pa.Table, *, same: bool 
         same: Whether both are the same function. An activation does not overlap with itself.
 
     Returns:
-        An `OVERLAP_SCHEMA` table, with the highest count first.
+        One row for each ``node``, with the first and last start of those activations (``from`` and ``to``) and their
+        count (``runs``). The highest count comes first.
     """
     nodes = unique_strings(victim["node"])
     victim_node = to_codes(victim["node"], nodes)
@@ -173,8 +172,8 @@ def count_overlaps_by_node(victim: pa.Table, aggressor: pa.Table, *, same: bool 
     end = to_micros(victim["end"])
     other_start = to_micros(aggressor["start"])
     other_end = to_micros(aggressor["end"])
-    rows: list[tuple[int, int, int, int]] = []
-    for node in range(len(nodes)):
+    rows: list[Row] = []
+    for node, name in enumerate(nodes.to_pylist()):
         own = np.flatnonzero(victim_node == node)
         others = np.flatnonzero((other_node == node) & (other_end > other_start))
         started_before_end = np.searchsorted(np.sort(other_start[others]), end[own])
@@ -182,11 +181,10 @@ def count_overlaps_by_node(victim: pa.Table, aggressor: pa.Table, *, same: bool 
         itself = (end[own] > start[own]) if same else 0
         starts = start[own][started_before_end - ended_before_start - itself > 0]
         if len(starts):
-            rows.append((node, int(starts.min()), int(starts.max()), len(starts)))
-    rows.sort(key=lambda row: (-row[3], row[0]))
-    code, first, last, count = np.array(rows, np.int64).reshape(-1, 4).T
-    columns = [from_codes(code, nodes), pa.array(first).cast(TIME), pa.array(last).cast(TIME), pa.array(count)]
-    return pa.table(columns, names=OVERLAP_SCHEMA.names).cast(OVERLAP_SCHEMA)
+            first = from_micros(int(starts.min()))
+            last = from_micros(int(starts.max()))
+            rows.append({"node": name, "from": first, "to": last, "runs": len(starts)})
+    return sorted(rows, key=lambda row: -row["runs"])
 
 
 def _is_testable(facts: PairFacts) -> bool:

@@ -6,7 +6,7 @@ import pyarrow as pa
 from hypothesis import given
 from hypothesis import strategies as st
 
-from diagnosis.findings.function_explanation import OVERLAP_SCHEMA, count_overlaps_by_node
+from diagnosis.findings.function_explanation import count_overlaps_by_node
 
 TIME = pa.timestamp("us", tz="UTC")
 
@@ -27,9 +27,8 @@ def make_activations(*rows):
 
 
 def count_overlaps(victim, aggressor, same=False):
-    table = count_overlaps_by_node(make_activations(*victim), make_activations(*aggressor), same=same)
-    assert table.schema.equals(OVERLAP_SCHEMA)
-    return [tuple(row.values()) for row in table.to_pylist()]
+    rows = count_overlaps_by_node(make_activations(*victim), make_activations(*aggressor), same=same)
+    return [(row["node"], row["from"], row["to"], row["runs"]) for row in rows]
 
 
 def test_overlaps_are_counted_by_node():
