@@ -459,8 +459,6 @@ def estimate_mean(times: Ints, totals: Floats, weights: Floats) -> MeasuredValue
 def measure_latencies(windows: pa.Table) -> dict[str, Latency]:
     """Return the typical latency of each workload that has enough windows with requests."""
     columns = ["requests", "latency_sum_s", "seconds"]
-    if not set(columns).issubset(windows.column_names):
-        return {}
     windows = windows.select(["workload", "time", *columns])
     serving = windows.filter(pc.greater(windows["requests"], 0))
     by_time = serving.unify_dictionaries().group_by(["workload", "time"])

@@ -21,8 +21,8 @@ _MAX_STEPS: Final = 300
 _BUSY_QUANTILE: Final = 0.75
 #: Nodes cannot be filled to the last core, and a rollout starts new pods before the old ones end.
 _HEADROOM: Final = 1.05
-_NEEDED: Final = ("time", "seconds", "workload", "pod", "node", "cpu_cores", "node_cpu_cores")
-_OPTIONAL: Final = ("cpu_request_cores", "latency_sum_s")
+_KEYS: Final = ("time", "workload", "pod", "node")
+_NUMBERS: Final = ("seconds", "cpu_cores", "cpu_request_cores", "node_cpu_cores", "latency_sum_s")
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -68,7 +68,7 @@ class ClusterLoad:
 
 def read_cluster_load(windows: pa.Table, period: Period, curves: Mapping[str, LoadCurve]) -> ClusterLoad | None:
     """Read a period in rows of `pipeline.schemas.WINDOWS`. Return None unless a service with a curve ran in it."""
-    if not curves or not set(_NEEDED).issubset(windows.column_names):
+    if not curves:
         return None
     rows = _sample_steps(windows, period)
     if not (rows["workload"].isin(curves) & (rows["latency_sum_s"] > 0)).any():
@@ -102,12 +102,10 @@ def read_cluster_load(windows: pa.Table, period: Period, curves: Mapping[str, Lo
 
 def _sample_steps(windows: pa.Table, period: Period) -> pd.DataFrame:
     """Return the usable rows of evenly spaced times up to the last one, in the order of time."""
-    columns = [name for name in (*_NEEDED, *_OPTIONAL) if name in windows.column_names]
     is_inside = (pc.field("time") >= period.since) & (pc.field("time") < period.until)
     is_usable = (pc.field("cpu_cores") >= 0) & (pc.field("node_cpu_cores") > 0) & (pc.field("node") != "")
-    table = windows.select(columns).filter(is_inside & is_usable)
+    table = windows.select([*_KEYS, *_NUMBERS]).filter(is_inside & is_usable)
     times = table["time"].unique().sort("descending")
     stride = max(math.ceil(len(times) / _MAX_STEPS), 1)
     table = table.filter(pc.is_in(table["time"], times.take(np.arange(0, len(times), stride))))
-    rows = to_frame(table).reindex(columns=[*_NEEDED, *_OPTIONAL])
-    return rows.sort_values(["time", "pod"], ignore_index=True)
+    return to_frame(table).sort_values(["time", "pod"], ignore_index=True)

@@ -22,6 +22,7 @@ from featurestore.records.findings import Crowding, Findings, SlowNode
 from featurestore.records.load_curves import LoadCurve
 from featurestore.records.verdicts import Reason
 from pipeline.records import Node, Period
+from pipeline.schemas import WINDOWS
 from rules.remedies.model.cluster import Cluster
 from rules.remedies.model.forecast import Forecast, Layout
 from rules.remedies.options import batch_pool, node_groups
@@ -62,7 +63,7 @@ def record(nodes: Sequence[str] = NODES, batch: str = HOG, inflation: float = 0.
         for name, cores, latency in ((WEB, 2.0, 1 + excess(6)), (API, 2.0, 1 + excess(6)), (batch, 4.0, None))
     ]
     curves = dict.fromkeys((WEB, API), LoadCurve((0.0, 2.0), inflation))
-    return read_cluster_load(pa.Table.from_pylist(rows), Period(START, START + timedelta(hours=1)), curves)
+    return read_cluster_load(pa.Table.from_pylist(rows, WINDOWS), Period(START, START + timedelta(hours=1)), curves)
 
 
 def build(*groups: list[Json], nodes: Sequence[str] = NODES) -> Cluster:
