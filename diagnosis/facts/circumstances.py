@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from scipy import special
 
 from featurestore import microseconds
-from featurestore.array_types import Floats, Ints, Mask
+from featurestore.array_types import Floats, Ints
 from featurestore.arrow_conversion import (
     to_codes,
     to_floats,
@@ -306,14 +306,6 @@ def _sum_at(rows: pd.DataFrame, column: str, places: Ints) -> Floats:
     of_rows, wanted = np.split(codes, [len(rows)])
     sums = np.bincount(of_rows, np.nan_to_num(read_column(rows, column)), len(codes))
     return sums[wanted].astype(np.float64)
-
-
-def _is_among(values: Ints, others: Ints) -> Mask:
-    return pd.Index(values).isin(others)
-
-
-def _select_meanwhile(aggressor: pd.DataFrame, rows: pd.DataFrame) -> pd.DataFrame:
-    return aggressor[_is_among(read_times(aggressor), read_times(rows))]
 
 
 def select_periods(rows: pd.DataFrame, periods: Sequence[tuple[datetime, datetime]]) -> pd.DataFrame:
@@ -748,7 +740,7 @@ def _diagnose(finding: NoisyNeighbour, rows: pd.DataFrame, aggressor: pd.DataFra
         kind = ContentionKind.CPU_WAIT
         wait_share = float(np.fmin(unexplained, 1.0))
 
-    meanwhile = _select_meanwhile(aggressor, exposed)
+    meanwhile = aggressor[aggressor["time"].isin(exposed["time"])]
     requests = (_median(exposed, "cpu_request_cores"), _median(meanwhile, "cpu_request_cores"))
     evidence = _describe_evidence(utilisation, added_cpu_time, added_wait)
     contention = Contention(kind=kind, wait_share=wait_share, evidence=evidence, nodes=nodes)
