@@ -153,7 +153,7 @@ def _subtract_usual(traffic: Traffic, total: Floats, weight: Floats) -> Floats:
     return np.maximum(total - weight * traffic.usual_level.find(total, weight), 0.0)
 
 
-def _estimate_rollout(workload: str, traffic: Traffic, revisions: Sequence[SlowRevision]) -> Estimate:
+def _estimate_rollout(traffic: Traffic, revisions: Sequence[SlowRevision]) -> Estimate:
     """Return the typical delay of the requests that slow revisions served."""
     start_s = traffic.starts / 1e6
     pods = to_frame(traffic.windows.select(["pod"]))["pod"]
@@ -198,7 +198,7 @@ class Causes:
         self.conditions = Conditions(traffic)
         self.estimates = _EstimateReader(cluster, traffic, self.conditions, loss).read() if len(loss) else {}
         if revisions:
-            self.estimates[self._identify(Cause.ROLLOUT)] = _estimate_rollout(workload, traffic, revisions)
+            self.estimates[self._identify(Cause.ROLLOUT)] = _estimate_rollout(traffic, revisions)
 
     def _identify(self, cause: Cause) -> Subject:
         return Subject(cause, self._workload)

@@ -115,8 +115,6 @@ def build_plots(
 def _plot_windows(
     read: _Read, findings: Sequence[NoisyNeighbour]
 ) -> Iterator[tuple[NoisyNeighbour, PairPlot | None]]:
-    if not findings:
-        return
     findings = [
         msgspec.structs.replace(each, signal="slow_requests") if each.is_tail_only else each for each in findings
     ]
