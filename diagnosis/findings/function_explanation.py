@@ -36,6 +36,7 @@ class PairFacts:
         model: The identity of the model.
         min_overlaps: Effective overlaps that an estimate needs.
         min_effect: Smallest slowdown that counts as interference.
+        min_runs: Activations that a victim needs to be fitted.
         reverse: The row with victim and aggressor swapped.
         evidence: The pair's row in the detail table pair_evidence.
         fit: The victim's row in the detail table fits.
@@ -44,7 +45,6 @@ class PairFacts:
         overlaps_by_node: The rows of `count_overlaps_by_node`, each with its node_type.
         node_types: The cluster's node types.
         nodes: The cluster's number of nodes.
-        min_runs: Activations that a victim needs to be fitted.
         unattributed: A warning that the node of many activations is unknown, with advice, or "".
         has_details: Whether the store has the model's detail tables.
         aggressor_is_workload: Whether the aggressor is a workload without activations, such as a batch job.
@@ -54,6 +54,7 @@ class PairFacts:
     model: Row
     min_overlaps: float
     min_effect: float
+    min_runs: int
     reverse: Row | None = None
     evidence: Row = field(default_factory=dict)
     fit: Row = field(default_factory=dict)
@@ -62,7 +63,6 @@ class PairFacts:
     overlaps_by_node: Sequence[Row] = ()
     node_types: Sequence[str] = ()
     nodes: int = 0
-    min_runs: int = 20
     unattributed: str = ""
     has_details: bool = True
     aggressor_is_workload: bool = False

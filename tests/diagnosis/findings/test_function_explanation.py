@@ -47,7 +47,7 @@ def missing_data(pair=PAIR, **facts):
         "node_types": ("t1", "t2"),
         "baseline_ms": {"t1": 9.0, "t2": 9.5},
     } | facts
-    return list(describe_missing_data(PairFacts(pair, {}, 30.0, 0.05, **arguments)))
+    return list(describe_missing_data(PairFacts(pair, {}, 30.0, 0.05, 20, **arguments)))
 
 
 def test_halving_a_wide_interval_takes_four_times_the_data():
@@ -129,14 +129,16 @@ def test_implausible_speedup_is_explained():
 )
 def test_significance_is_reported_only_for_directly_estimated_slowdowns(pair, estimate, expected):
     evidence = {"estimate": estimate, "error": 0.1, "discovered": True}
-    assert explain_pair(PairFacts(pair, {}, 30.0, 0.05, evidence=evidence))["estimate"]["beyond_chance"] is expected
+    assert (
+        explain_pair(PairFacts(pair, {}, 30.0, 0.05, 20, evidence=evidence))["estimate"]["beyond_chance"] is expected
+    )
 
 
 @pytest.mark.parametrize(("runs", "expected"), [(90, 90), (120, 120), (89, None)])
 def test_inconsistent_activation_count_is_omitted(runs, expected):
     # 90 activations overlapped. The total can be lower, because it discounts older versions.
     facts = {"fit": {"reason": "", "runs": runs}}
-    assert explain_pair(PairFacts(PAIR, {}, 30.0, 0.05, **facts))["evidence"]["runs"] == expected
+    assert explain_pair(PairFacts(PAIR, {}, 30.0, 0.05, 20, **facts))["evidence"]["runs"] == expected
     assert any("never ran without" in line for line in missing_data(**facts)) is (expected == 90)
 
 
@@ -159,20 +161,20 @@ def test_inseparable_aggressor_needs_overlaps_without_others():
 )
 def test_summary_states_the_stored_verdict_whatever_the_probability(reason, expected):
     pair = with_verdict(PAIR | {"reason": reason})
-    assert explain_pair(PairFacts(pair, {}, 30.0, 0.05))["summary"].startswith(expected)
+    assert explain_pair(PairFacts(pair, {}, 30.0, 0.05, 20))["summary"].startswith(expected)
 
 
 def test_significant_and_insignificant_placebo():
     def placebo(effect):
         evidence = {"placebo": effect, "placebo_error": 0.01}
-        return explain_pair(PairFacts(PAIR, {}, 30.0, 0.05, evidence=evidence))["placebo"]["meaning"]
+        return explain_pair(PairFacts(PAIR, {}, 30.0, 0.05, 20, evidence=evidence))["placebo"]["meaning"]
 
     assert placebo(0.03) == (
         "with one more activation of b on other nodes, the duration of a changes by +3 % ± 1.6 %:"
         " this suggests a shared cause"
     )
     assert placebo(0.005).endswith("no sign of a shared cause")
-    assert explain_pair(PairFacts(PAIR, {}, 30.0, 0.05))["placebo"] is None
+    assert explain_pair(PairFacts(PAIR, {}, 30.0, 0.05, 20))["placebo"] is None
 
 
 @pytest.mark.parametrize(("share", "text"), [(0.05, "5 %"), (0.1234, "12.3 %"), (-0.0001, "0 %"), (12.5, "1250 %")])
@@ -182,6 +184,6 @@ def test_percent_format(share, text):
 
 def test_slowdowns_are_shown_as_signed_percentages():
     pair = PAIR | {"slowdown": 5.706, "low": 0.254, "high": 6.2}
-    meaning = explain_pair(PairFacts(pair, {}, 30.0, 0.05))["meaning"]
+    meaning = explain_pair(PairFacts(pair, {}, 30.0, 0.05, 20))["meaning"]
     assert "is +571 % while" in meaning
     assert "interval +25.4 % to +620 %" in meaning
