@@ -78,7 +78,7 @@ def add_plan(
         result = _make_plan(replace(_limit_rollouts(initial, rollouts), kept=kept))
         if for_teams:
             fixes.extend(result.fixes)
-        return result.list_actions()
+        return result.actions
 
     state = replace(build_state(findings, cluster, memory_peaks), function_teams=function_teams or {})
     if unreported:
@@ -252,17 +252,17 @@ def _make_plan(initial: PlanState) -> "_Plan":
 
 
 class _Plan:
-    """The actions so far, the `state` that they leave, and the `fixes` that the service remembers.
+    """The `actions` so far, the `state` that they leave, and the `fixes` that the service remembers.
 
     `waiting` has the advice that the forecast has left for the turn of each later problem.
     """
 
     def __init__(self, initial: PlanState) -> None:
         self.state = initial
+        self.actions: list[Action] = []
         self.fixes: list[ChosenFix] = []
         self.waiting: dict[str, _Advice] = {}
         self._initial = initial
-        self._actions: list[Action] = []
         self._advice: dict[Hashable, int] = {}
         self._steps: list[Step] = []
 
@@ -283,7 +283,7 @@ class _Plan:
             required = find_prerequisites(self._initial, self._steps, option.draft)
         else:
             required = find_repeated_steps(self._steps, action.proposals)
-        action = structs.replace(action, rank=len(self._actions) + 1, requires=required)
+        action = structs.replace(action, rank=len(self.actions) + 1, requires=required)
         self._append(action, option.topic)
         if action.is_fix:
             fix = ChosenFix(
@@ -297,23 +297,23 @@ class _Plan:
             self.fixes.append(fix)
         self.state = _advance(self.state, option)
         if self.state.cluster is not state.cluster:
-            self._steps.append(Step(option.draft, len(self._actions), required))
+            self._steps.append(Step(option.draft, len(self.actions), required))
 
     def _append(self, action: Action, topic: Hashable) -> None:
         """Append an action, or extend the same earlier advice. A team gets that for each of a victim's culprits."""
-        position = len(self._actions)
+        position = len(self.actions)
         if topic:
             position = self._advice.setdefault((action.kind, topic, frozenset(action.victims)), position)
-        if position == len(self._actions):
-            self._actions.append(action)
+        if position == len(self.actions):
+            self.actions.append(action)
             return
-        earlier = self._actions[position]
+        earlier = self.actions[position]
         fields = ("findings", "finding_ids", "notes", "rejected")
         joined = {name: list(dict.fromkeys(getattr(earlier, name) + getattr(action, name))) for name in fields}
-        self._actions[position] = structs.replace(earlier, **joined)
+        self.actions[position] = structs.replace(earlier, **joined)
 
     def _list_ids(self) -> set[str]:
-        return {action.id for action in self._actions}
+        return {action.id for action in self.actions}
 
     def _find_first_share(self, action: Action) -> float:
         """Return the share with which the same fix was first chosen, so that it cannot dwindle in small steps."""
@@ -328,10 +328,6 @@ class _Plan:
         """Leave the rest of a problem, except `keep`, to the next plan, which sees what its fix has achieved."""
         others = [finding for finding in self.state.unresolved if identify_group(finding) != cause or finding in keep]
         self.state = replace(self.state, unresolved=others)
-
-    def list_actions(self) -> list[Action]:
-        """Return all actions with their ranks."""
-        return [structs.replace(each, rank=rank) for rank, each in enumerate(self._actions, 1)]
 
 
 def _resolve_load(plan: _Plan, first: str) -> bool:

@@ -18,7 +18,7 @@ def check_team_plan(state: PlanState, owned: set[str]) -> None:
     findings = structs.replace(state.findings, latency_metrics=dict.fromkeys(workloads, "seconds"))
     of_team = replace(state, findings=findings, function_teams=dict.fromkeys(owned, "the team"), short_names={})
     of_team = plan._limit_rollouts(replace(of_team, load=None), plan.MAX_ROLLOUTS)
-    text = repr(make_plan(plan._restrict_to_team(of_team, "the team")).list_actions())
+    text = repr(make_plan(plan._restrict_to_team(of_team, "the team")).actions)
     named = set(re.findall(r"[\w-]+/[a-z]+/[\w-]+", text))
     assert not (named & workloads) - owned, text
 
