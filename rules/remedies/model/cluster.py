@@ -192,6 +192,11 @@ class Cluster:
         labels = read_mapping(template, "metadata", "labels")
         return {"metadata": {"namespace": namespace, "labels": labels}, "spec": spec}
 
+    def find_next_nodes(self, workload: str, filters: Sequence[Filter] = ALL_FILTERS) -> Mask:
+        """Return the nodes on which a workload's next pod passes the filters, shape (n_nodes,)."""
+        pod = create_pod(workload, self.next_pod(workload) or {})
+        return find_feasible_nodes(self.view, pod, filters)
+
     def is_deleted(self, workload: str) -> bool:
         """Return whether a workload surely no longer exists. Jobs and other pods without a template may return."""
         kind = kind_of(workload)

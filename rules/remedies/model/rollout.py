@@ -120,14 +120,9 @@ def stalls_rollout(before: Cluster, after: Cluster, workload: str) -> bool:
     """Return whether a workload's rollout needs room for one more pod, which only the earlier cluster has."""
     if is_batch(workload) or not before.pods_of(workload):
         return False
-    if _fits_another_pod(after, workload) or not _fits_another_pod(before, workload):
+    if after.find_next_nodes(workload).any() or not before.find_next_nodes(workload).any():
         return False
     return not before.read_strategy(workload).unavailable
-
-
-def _fits_another_pod(cluster: Cluster, workload: str) -> bool:
-    pod = create_pod(workload, cluster.next_pod(workload) or {})
-    return bool(find_feasible_nodes(cluster.view, pod).any())
 
 
 def count_replicas(cluster: Cluster, workload: str) -> int:

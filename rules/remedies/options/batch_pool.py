@@ -17,13 +17,7 @@ from pipeline.records import Node, Taint
 from rules.framework.advice import Json
 from rules.remedies.drafts import Draft
 from rules.remedies.edits import join_pool
-from rules.remedies.model.cluster import (
-    ALL_FILTERS,
-    NODE_FILTERS,
-    POLICY,
-    create_pod,
-    find_feasible_nodes,
-)
+from rules.remedies.model.cluster import NODE_FILTERS, POLICY
 from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.model.patches import read_mapping
 from rules.remedies.model.pod_cpu import list_containers
@@ -88,7 +82,7 @@ def find_obstacle(state: PlanState, workload: str, shared: Collection[str]) -> s
             return ""
         if state.cluster.has_manifest(workload):
             view = state.cluster.view
-            is_allowed = find_feasible_nodes(view, create_pod(workload, state.next_pod(workload)), NODE_FILTERS)
+            is_allowed = state.cluster.find_next_nodes(workload, NODE_FILTERS)
             if not all(is_allowed[view.nodes.index[name]] for name in shared):
                 return f"the node selector or the affinity of {workload} limits it to some nodes"
         if volume := find_host_volume(state.next_pod(workload)["spec"]):
@@ -144,11 +138,9 @@ def _move(draft: Draft, pool: Collection[str], workload: str) -> Draft:
     else:
         draft = drain_node.restart_pods(draft, workload, is_pooling=True)
     cluster = draft.state.cluster
-    pod = create_pod(workload, draft.state.next_pod(workload))
     positions = [cluster.view.nodes.index[name] for name in pool]
-    is_allowed, has_room = (
-        find_feasible_nodes(cluster.view, pod, filters)[positions].any() for filters in (NODE_FILTERS, ALL_FILTERS)
-    )
+    is_allowed = cluster.find_next_nodes(workload, NODE_FILTERS)[positions].any()
+    has_room = cluster.find_next_nodes(workload)[positions].any()
     stays_outside = cluster.pods_of(workload) and set(pool).isdisjoint(cluster.nodes_of(workload))
     if not is_allowed or (has_own_rules and has_room and stays_outside):
         raise Blocked(f"the node selector or the affinity of {workload} keeps it off the pool")

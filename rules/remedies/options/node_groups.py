@@ -15,7 +15,7 @@ from pipeline.objects.workloads import is_batch
 from pipeline.records import Node
 from rules.affinity.replica_spreading import ZONE
 from rules.framework.advice import Json
-from rules.remedies.model.cluster import NODE_FILTERS, Cluster, create_pod, find_feasible_nodes, kind_of
+from rules.remedies.model.cluster import NODE_FILTERS, Cluster, kind_of
 from rules.remedies.model.forecast import runs_on_every_node
 from rules.remedies.model.reservations import list_overfull_nodes
 from rules.remedies.model.rollout import evict, stalls_rollout
@@ -124,7 +124,8 @@ def check_shrinking(state: PlanState, removed: Collection[str]) -> None:
     for workload in sorted({*before.state.pods, *before.state.controllers}):
         if runs_on_every_node(workload) or not before.has_manifest(workload) or is_member(state, workload):
             continue
-        loses_its_nodes = _has_allowed_node(before, workload) and not _has_allowed_node(after, workload)
+        had_nodes = before.find_next_nodes(workload, NODE_FILTERS).any()
+        loses_its_nodes = had_nodes and not after.find_next_nodes(workload, NODE_FILTERS).any()
         if loses_its_nodes or stalls_rollout(before, after, workload):
             raise Blocked(f"the next rollout or run of {workload} would not fit on the remaining nodes")
 
@@ -139,8 +140,3 @@ def list_drain_risks(state: PlanState, removed: Collection[str]) -> Iterator[str
         yield f"A drain deletes the data in the emptyDir volumes of {join_names(with_data)}."
     if evicted:
         yield "A service can become slower if it leaves a fast or quiet node. Check its latency after each drain."
-
-
-def _has_allowed_node(cluster: Cluster, workload: str) -> bool:
-    pod = create_pod(workload, cluster.next_pod(workload) or {})
-    return bool(find_feasible_nodes(cluster.view, pod, NODE_FILTERS).any())
