@@ -25,7 +25,7 @@ def find_prerequisites(initial: PlanState, earlier: Sequence[Step], draft: Draft
     It needs those that change the same workloads, because its patches build on theirs. If it is not safe after these
     alone, it also needs those that move the workloads it avoids, or else all.
     """
-    changed = {transition.workload for transition in draft.transitions}
+    changed = draft.changed_workloads
     avoided = {name for transition in draft.transitions for name in transition.avoid}
     for workloads in (changed, changed | avoided):
         steps = _select_steps(earlier, workloads)
@@ -48,7 +48,7 @@ def _select_steps(steps: Sequence[Step], workloads: Collection[str]) -> list[Ste
     """Return the steps that change any of the workloads, and their prerequisites."""
     ranks = set()
     for step in steps:
-        if any(each.workload in workloads for each in step.draft.transitions):
+        if not step.draft.changed_workloads.isdisjoint(workloads):
             ranks |= {step.rank, *step.requires}
     return [step for step in steps if step.rank in ranks]
 

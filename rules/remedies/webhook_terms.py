@@ -21,15 +21,14 @@ from featurestore.records.findings import NoisyNeighbour
 from featurestore.records.load_curves import TermChoice, follows_load
 from featurestore.records.verdicts import Reason
 from rules.affinity.pod_terms import harms_to_weights
+from rules.remedies.model.cluster import POLICY
 from rules.remedies.model.forecast import TermWeights, runs_on_every_node
 from rules.remedies.options.rebalance import build_forecast
 from rules.remedies.state import PlanState, is_disruptive
 from rules.view.function_arrays import INCIDENT_WEIGHT
-from rules.view.policy_settings import Policy
 
 #: A gain counts after this many standard errors have been subtracted.
 _STANDARD_ERRORS: Final = 2.0
-_POLICY: Final = Policy()
 
 
 def choose_terms(state: PlanState, load: ClusterLoad, functions: Collection[str] = ()) -> TermChoice:
@@ -39,7 +38,7 @@ def choose_terms(state: PlanState, load: ClusterLoad, functions: Collection[str]
     """
     placed = {name for name in load.workloads if not runs_on_every_node(name)}
     pairs = [pair for pair in state.findings.supported if placed.issuperset(_name_sides(pair))]
-    pairs = [pair for pair in pairs if _estimate_harm(pair) >= _POLICY.min_slowdown]
+    pairs = [pair for pair in pairs if _estimate_harm(pair) >= POLICY.min_slowdown]
     exempt = {_name_sides(pair) for pair in pairs if pair.victim in functions or _is_exempt(pair, load)}
     kept = [pair for pair in pairs if _name_sides(pair) in exempt]
     judged = [pair for pair in pairs if _name_sides(pair) not in exempt]
@@ -132,7 +131,7 @@ def _weigh_terms(pairs: Sequence[NoisyNeighbour]) -> TermWeights:
     for pair in sorted(pairs, key=_estimate_harm, reverse=True):
         pairs_of[pair.victim].append(pair)
         pairs_of[pair.aggressor].append(pair)
-    return {name: harms_to_weights(_sum_harms(name, own[: _POLICY.max_pairs])) for name, own in pairs_of.items()}
+    return {name: harms_to_weights(_sum_harms(name, own[: POLICY.max_pairs])) for name, own in pairs_of.items()}
 
 
 def _sum_harms(workload: str, pairs: Iterable[NoisyNeighbour]) -> dict[str, float]:

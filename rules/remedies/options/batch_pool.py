@@ -20,7 +20,7 @@ from rules.remedies.edits import join_pool
 from rules.remedies.model.cluster import NODE_FILTERS, POLICY
 from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.model.patches import read_mapping
-from rules.remedies.model.pod_cpu import list_containers
+from rules.remedies.model.pod_cpu import list_containers, listens
 from rules.remedies.options import drain_node
 from rules.remedies.options.dedicate_nodes import POOL_KEY, build_placement, has_placement
 from rules.remedies.safety import check_safety, has_consent, is_annotated
@@ -50,8 +50,7 @@ def serves_requests(state: PlanState, workload: str) -> bool:
         return False
     if not state.cluster.has_manifest(workload):
         return True
-    containers = list_containers(state.next_pod(workload)["spec"])
-    return any(each.get("ports") or each.get("readinessProbe") for each in containers)
+    return listens(state.next_pod(workload)["spec"])
 
 
 def consents(state: PlanState, workload: str) -> bool:
