@@ -52,8 +52,6 @@ _SPARE_MEMORY: Final = 0.1
 _THREAD_VARIABLES: Final = ("GOMAXPROCS", "OMP_NUM_THREADS", "RAYON_NUM_THREADS", "TOKIO_WORKER_THREADS")
 _COUNT: Final = re.compile("[1-9][0-9]{0,3}")
 _ADVISOR: Final = "colocation-advisor"
-#: The scheduled jobs of the service, and what each does.
-_OWN_JOBS: Final = {"collect": "collect", "learn": "train"}
 
 
 class _CpuLoad(NamedTuple):
@@ -127,9 +125,7 @@ def _advise(state: PlanState, title: str, shares: Mapping[Subject, float], reaso
 def _name_own_settings(state: PlanState, findings: Sequence[Finding]) -> Option:
     culprit = findings[0].subject.aggressor
     reason = f"{culprit} is the advisor itself."
-    verbs = " and ".join(_OWN_JOBS.values())
-    settings = " and ".join(f"settings.schedule.{job}" for job in _OWN_JOBS)
-    title = f"Let the advisor {verbs} less often ({settings})"
+    title = "Let the advisor collect and train less often (settings.schedule.collect and settings.schedule.learn)"
     if limit := read_total(state.next_pod(culprit)["spec"]).limit:
         reason += f" The settings are values of its chart. Its CPU is already limited to {format_cores(limit)}."
     else:
