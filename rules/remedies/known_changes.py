@@ -316,4 +316,4 @@ def _is_separated(state: PlanState, finding: NoisyNeighbour) -> bool:
         cluster = restart(cluster, aggressor, [finding.victim]) or cluster
     if cluster.find_shared_nodes(finding.victim, [aggressor]):
         return False
-    return bool(cluster.is_kept_apart(finding.victim, aggressor))
+    return cluster.is_kept_apart(finding.victim, aggressor)

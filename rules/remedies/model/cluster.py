@@ -238,15 +238,15 @@ class Cluster:
             neighbours.subtract(own_nodes)
         return sorted(node for node in own_nodes if neighbours[node] > 0)
 
-    def is_kept_apart(self, workload: str, other: str, *, counts_pool: bool = True) -> bool | None:
-        """Return whether anti-affinity, node affinity or taints separate two workloads. None if one is unknown.
+    def is_kept_apart(self, workload: str, other: str, *, counts_pool: bool = True) -> bool:
+        """Return whether anti-affinity, node affinity or taints separate two workloads. False if one is unknown.
 
         With `counts_pool`, it is enough that one prefers nodes whose PreferNoSchedule taint the other avoids.
         """
         first = self._find_example(workload)
         second = self._find_example(other)
         if first is None or second is None:
-            return None
+            return False
         if counts_pool and (self._avoids_pool(first, second) or self._avoids_pool(second, first)):
             return True
         return self._avoids(first, second, other) or self._avoids(second, first, workload)

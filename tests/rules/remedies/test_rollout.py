@@ -192,7 +192,7 @@ def test_spread_and_shared_nodes() -> None:
 def test_rules_that_keep_workloads_apart(web: Json, hog: Json, is_kept_apart: bool) -> None:
     cluster = build_cluster(TWO, workload(WEB, ["n1"], **web), occupy("n2", **hog))
     assert cluster.is_kept_apart(WEB, HOG) is is_kept_apart
-    assert cluster.is_kept_apart(WEB, JOB) is None
+    assert cluster.is_kept_apart(WEB, JOB) is False
 
 
 @pytest.mark.parametrize(
