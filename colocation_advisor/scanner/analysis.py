@@ -13,6 +13,7 @@ import pyarrow.compute as pc
 
 from colocation_advisor.scanner.baseline import check_baseline, read_baseline
 from colocation_advisor.scanner.cache import Progress
+from colocation_advisor.scanner.cache_directory import CLUSTER
 from colocation_advisor.scanner.coverage import add_coverage
 from colocation_advisor.scanner.helm import load_charts
 from colocation_advisor.scanner.history import ScanHistory, open_history
@@ -137,10 +138,9 @@ def _analyze(
     charts: Mapping[str, ValuesFinder],
 ) -> ScanResult:
     store = history.store
-    cluster = history.cluster
     notes = list(history.notes)
     length = history.until - history.since
-    newest, limit_notes = choose_windows(store, cluster, history.until, length)
+    newest, limit_notes = choose_windows(store, CLUSTER, history.until, length)
     if newest is None:
         return ScanResult(Findings(notes=notes), history.source)
     query = "SELECT DISTINCT split_part(workload, '/', 1) FROM windows"
@@ -149,7 +149,7 @@ def _analyze(
         closest = " or ".join(get_close_matches(options.namespaces[0], present, 1, 0))
         raise BadInput(f"--namespace: no pod ran in {options.namespaces[0]} in this period; did you mean {closest}?")
     period = Period(history.since, history.until)
-    calls = store.read(lambda con: queries.read_calls(con, cluster))
+    calls = store.read(lambda con: queries.read_calls(con, CLUSTER))
     related = list_confirmed(calls)
 
     def is_reported(workload: str) -> bool:
@@ -164,7 +164,7 @@ def _analyze(
     is_small = len(plan.wanted) == 1 and history.windows <= _MAX_WINDOWS
     # The final analysis reuses a preview's stored slices.
     if is_small and not history.is_preliminary:
-        windows = window_queries.read_windows(store, cluster, period)
+        windows = window_queries.read_windows(store, CLUSTER, period)
         marked = mark_windows(windows, claims + list_call_claims(windows, calls))
         with open_local_workers(processes=options.processes) as map_victims:
             progress = start_task("analysing", "regressions")
@@ -179,9 +179,9 @@ def _analyze(
         causes = _list_causes(analysis)
         fitted = []
         for span, estimates in slices.items():
-            of_slice = store.read(partial(window_slices.read_claims, cluster=cluster, period=span))
-            fitted.append(measure_stored_windows(store, cluster, span, estimates, causes, of_slice))
-        windows = window_queries.read_windows(store, cluster, newest)
+            of_slice = store.read(partial(window_slices.read_claims, cluster=CLUSTER, period=span))
+            fitted.append(measure_stored_windows(store, CLUSTER, span, estimates, causes, of_slice))
+        windows = window_queries.read_windows(store, CLUSTER, newest)
         notes += limit_notes
     if baseline:
         check_baseline(baseline, period.until, history.source, windows)
@@ -190,7 +190,7 @@ def _analyze(
     workloads = to_frame(analysis.workload_assessments)
     revisions = find_slow_revisions(windows, claims, related)
     reported = _include_incidents(period, incidents, options.since)
-    gaps = store.read(lambda con: loss_queries.find_gaps(con, cluster, period))
+    gaps = store.read(lambda con: loss_queries.find_gaps(con, CLUSTER, period))
     loss = pa.concat_tables([tabulate_loss(history.incidents, reported.since), *fitted, gaps]).unify_dictionaries()
     loss = pa.concat_tables([loss, measure_services(windows, loss, period.since, revisions, calls)])
     evidence = Evidence(
@@ -220,9 +220,9 @@ def _analyze(
     findings = msgspec.structs.replace(findings, source=history.source, is_past=False, plan_as_of=None)
     if options.until and is_past(options.until):
         findings = msgspec.structs.replace(findings, is_past=True, plan_as_of=period.until)
-    plots = build_plots(store, cluster, period, findings.slowdowns[:MAX_PLOTS])
+    plots = build_plots(store, CLUSTER, period, findings.slowdowns[:MAX_PLOTS])
     reported_pairs = pairs.loc[[is_reported(name) for name in pairs["victim"]]]
-    node_map = store.read(lambda con: read_node_map(con, cluster, findings, memory_bytes=history.node_memory))
+    node_map = store.read(lambda con: read_node_map(con, CLUSTER, findings, memory_bytes=history.node_memory))
     return ScanResult(findings, history.source, plots, windows, reported_pairs, evidence.loss, node_map)
 
 
@@ -243,7 +243,7 @@ def _plan_slices(history: ScanHistory) -> window_slices.SlicePlan:
     by_day = history.windows > _MAX_WINDOWS or pod_days > _MAX_POD_DAYS or history.is_preliminary
     day_start = history.day_start if by_day else timedelta(0)
     plan = partial(window_slices.plan_slices, sliding=True, by_day=by_day, day_start=day_start)
-    return history.store.read(lambda con: plan(con, history.cluster, history.until))
+    return history.store.read(lambda con: plan(con, CLUSTER, history.until))
 
 
 def _fit_slices(
@@ -251,11 +251,10 @@ def _fit_slices(
 ) -> dict[Period, SliceEstimates]:
     """Return the estimates of each slice, from the cache if its windows have not changed."""
     store = history.store
-    cluster = history.cluster
     fit_windows = partial(window_slices.fit_locally, processes=processes)
-    window_slices.fit_slices(store, cluster, plan, fit_windows, progress)
+    window_slices.fit_slices(store, CLUSTER, plan, fit_windows, progress)
     slices = {}
     for part in plan.wanted:
-        for estimates in window_slices.load_slices(store, cluster, [part]):
+        for estimates in window_slices.load_slices(store, CLUSTER, [part]):
             slices[read_range(part)] = estimates
     return slices

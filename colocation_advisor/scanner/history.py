@@ -44,7 +44,6 @@ class ScanHistory:
 
     Attributes:
         store: Holds exactly the windows of the period, with their workloads and calls.
-        cluster: Name of the cluster in the store.
         source: The URL of Prometheus or the name of its Service, without credentials.
         since: Start of the first window. It is later than requested if Prometheus has less history.
         until: End of the last window.
@@ -68,7 +67,6 @@ class ScanHistory:
     """
 
     store: Store
-    cluster: str
     source: str
     since: datetime
     until: datetime
@@ -218,7 +216,6 @@ def _describe(
 
     return ScanHistory(
         cache.store,
-        CLUSTER,
         source,
         to_datetime(first),
         to_datetime(last),
