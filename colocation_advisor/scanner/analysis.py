@@ -217,7 +217,7 @@ def _analyze(
     )
     findings = assess(evidence, windows, assessment)
     findings = add_coverage(findings, history, workloads[[is_reported(name) for name in workloads["workload"]]])
-    findings = msgspec.structs.replace(findings, source=history.source, is_past=False, plan_as_of=None)
+    findings = msgspec.structs.replace(findings, source=history.source)
     if options.until and is_past(options.until):
         findings = msgspec.structs.replace(findings, is_past=True, plan_as_of=period.until)
     plots = build_plots(store, CLUSTER, period, findings.slowdowns[:MAX_PLOTS])
