@@ -88,7 +88,7 @@ def write_result(
 
     # The files come first, because a reader such as `head` may close standard output.
     if html is not None:
-        output_files.write_report(result, html)
+        output_files.write_html(result.to_html(), html)
     messages, failure = ([], "") if patches is None else _write_patches(result.findings, patches)
     typer.echo(_render(result.findings, output, limit, verbose), nl=False)
     for problem in list_annotation_errors(result.findings).values():

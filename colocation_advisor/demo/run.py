@@ -242,9 +242,8 @@ def _show_harm(story: FixStory, html: Path | None, *, verbose: bool) -> ScanResu
     output.print_harm(before.findings, verbose=verbose)
     if html is not None:
         findings = structs.replace(before.findings, notes=[BURSTS_NOTE, *before.findings.notes])
-        output_files.write_report(
-            replace(before, findings=findings, source="The demo's recording, before the fixes"), html
-        )
+        labelled = replace(before, findings=findings, source="The demo's recording, before the fixes")
+        output_files.write_html(labelled.to_html(), html)
     return before
 
 

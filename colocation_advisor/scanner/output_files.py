@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from colocation_advisor.report.patch_description import describe_changes
-from colocation_advisor.scanner.result import ScanResult
 from featurestore.records.finding_parts import Action, ActionKind, Change
 from featurestore.records.findings import (
     Findings,
@@ -76,11 +75,6 @@ def check_destinations(report: Path | None, patches: Path | None) -> None:
         _check_directory("--html", Path(os.path.realpath(report)).parent)
     if patches is not None:
         _check_directory("--patches", next(path for path in (patches, *patches.absolute().parents) if path.exists()))
-
-
-def write_report(result: ScanResult, path: Path) -> None:
-    """Write the HTML report of a scan atomically. Raises `BadInput` if that fails."""
-    write_html(result.to_html(), path)
 
 
 def write_html(document: str, path: Path) -> None:
