@@ -18,7 +18,6 @@ from jobs.config import (
     Settings,
 )
 from jobs.config.client_factories import connect_kubernetes, connect_openwhisk, connect_prometheus
-from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors import (
     activations,
     disks,
@@ -34,6 +33,7 @@ from pipeline.collectors.windows.provenance import NodeSeriesFilter, list_truste
 from pipeline.errors import SourceError
 from pipeline.function_names import FunctionIndex
 from pipeline.records import Batch, Period
+from pipeline.source_interfaces import ListObjects
 
 Collector = Callable[[Period, Path], Batch]
 
@@ -89,11 +89,9 @@ def configured_sources(settings: Settings, cluster: ClusterSettings, store: Stor
     """
     if cluster.kubernetes is not None:
         disabled = {"disks": not settings.disks.collect, "regions": not settings.streams.collect}
-        for name, collector in _KUBERNETES_COLLECTORS.items():
-            if disabled.get(name):
-                continue
-            client = partial(_kubernetes_source, cluster.kubernetes, collector, store, cluster)
-            yield Source(name, "", None, client)
+        for name, collect in _list_kubernetes_collectors(cluster.kubernetes, store, cluster).items():
+            if not disabled.get(name):
+                yield Source(name, "", None, partial(_kubernetes_source, cluster.kubernetes, collect))
     if cluster.prometheus is not None:
         drives = store.read(lambda con: queries.has_drives(con, cluster.name))
         for scope, usage in _USAGE_COLLECTORS.items():
@@ -137,63 +135,32 @@ def reconcile_action_pods(store: Store, cluster: ClusterSettings, collected: dat
     store.write(lambda con: action_pods.reconcile(con, cluster.name, collected, cluster.function_namespaces, labels))
 
 
-_KubernetesCollector = Callable[[KubernetesClient, KubernetesSettings, datetime, Store, ClusterSettings], Batch]
+_KubernetesCollector = Callable[[ListObjects, datetime], Batch]
 
 
-def _collect_nodes(
-    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: ClusterSettings
-) -> Batch:
-    return nodes.collect(client.list, at, bandwidth_label=settings.bandwidth_label, disk_label=settings.disk_label)
+def _list_kubernetes_collectors(
+    settings: KubernetesSettings, store: Store, cluster: ClusterSettings
+) -> dict[str, _KubernetesCollector]:
+    """Return the collectors that list Kubernetes objects, by source name."""
 
+    def collect_placements(list_objects: ListObjects, at: datetime) -> Batch:
+        functions = read_functions(store, cluster)
+        return placements.collect(list_objects, at, function_labels=settings.function_labels, functions=functions)
 
-def _collect_placements(
-    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: ClusterSettings
-) -> Batch:
-    functions = read_functions(store, cluster)
-    return placements.collect(client.list, at, function_labels=settings.function_labels, functions=functions)
-
-
-def _collect_workflows(
-    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: ClusterSettings
-) -> Batch:
-    return workflows.collect(client.list, at)
-
-
-def _collect_workloads(
-    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: ClusterSettings
-) -> Batch:
-    return workloads.collect(client.list, at)
-
-
-def _collect_disks(
-    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: ClusterSettings
-) -> Batch:
-    return disks.collect(client.list, at)
-
-
-def _collect_regions(
-    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: ClusterSettings
-) -> Batch:
-    return regions.collect(client.list, at)
-
-
-#: Collectors that list Kubernetes objects, by source name.
-_KUBERNETES_COLLECTORS: Mapping[str, _KubernetesCollector] = {
-    "nodes": _collect_nodes,
-    "workflows": _collect_workflows,
-    "placements": _collect_placements,
-    "workloads": _collect_workloads,
-    "disks": _collect_disks,
-    "regions": _collect_regions,
-}
+    return {
+        "nodes": partial(nodes.collect, bandwidth_label=settings.bandwidth_label, disk_label=settings.disk_label),
+        "workflows": workflows.collect,
+        "placements": collect_placements,
+        "workloads": workloads.collect,
+        "disks": disks.collect,
+        "regions": regions.collect,
+    }
 
 
 @contextmanager
-def _kubernetes_source(
-    settings: KubernetesSettings, collect: _KubernetesCollector, store: Store, cluster: ClusterSettings
-) -> Iterator[Collector]:
+def _kubernetes_source(settings: KubernetesSettings, collect: _KubernetesCollector) -> Iterator[Collector]:
     client = connect_kubernetes(settings)
-    yield lambda window, spool: collect(client, settings, window.until, store, cluster)
+    yield lambda window, spool: collect(client.list, window.until)
 
 
 @contextmanager
