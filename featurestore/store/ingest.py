@@ -13,7 +13,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from itertools import pairwise
 from typing import cast
 
 import pyarrow.compute as pc
@@ -29,7 +28,8 @@ from featurestore.store.database import (
     single_threaded,
     staging_connection,
 )
-from pipeline.records import Batch
+from featurestore.store.training_data import split_period
+from pipeline.records import Batch, Period
 
 _log = structlog.get_logger(__name__)
 
@@ -239,11 +239,10 @@ def _deduplicate(con: DuckDBPyConnection) -> int:
     return int(removed)
 
 
-#: Approximate number of stored activations that one transaction scans, and the rows sampled per slice to find the
-#: slice boundaries. Scanning a long history at once would lock the file for too long.
+#: Approximate number of stored activations that one transaction scans. Scanning a long history at once would lock
+#: the file for too long.
 RECONCILE_SLICE_ROWS = 4_000_000
-_SAMPLES_PER_SLICE = 8
-_ALL_TIME = (datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC))
+_ALL_TIME = Period(datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC))
 _IN_SLICE = 'a.cluster = $cluster AND a."start" >= $since AND a."start" < $until'
 
 #: Columns that say where an activation ran and what started it. A later import may fill them in.
@@ -280,10 +279,9 @@ def reconcile_import(store: Store, staged: DuckDBPyConnection, cluster: str, col
     Returns:
         The number of stored activations that were updated, and the number of conflicts.
     """
+    spans = store.read(lambda con: split_period(con, "activations", cluster, _ALL_TIME, RECONCILE_SLICE_ROWS))
     updated = conflicts = 0
-    for number, span in enumerate(
-        pairwise([_ALL_TIME[0], *store.read(partial(_slice_boundaries, cluster=cluster)), _ALL_TIME[1]])
-    ):
+    for number, span in enumerate(spans):
         time.sleep(YIELD_DELAY_S if number else 0.0)
         filled, conflicting = store.write(
             partial(_reconcile_slice, cluster=cluster, collected=collected, span=span), staged
@@ -293,20 +291,8 @@ def reconcile_import(store: Store, staged: DuckDBPyConnection, cluster: str, col
     return updated, conflicts
 
 
-def _slice_boundaries(con: DuckDBPyConnection, cluster: str) -> list[datetime]:
-    """Return ascending start times that divide a cluster's stored activations into chunks of similar size."""
-    every = max(RECONCILE_SLICE_ROWS // _SAMPLES_PER_SLICE, 1)
-    [[last]] = con.execute("SELECT coalesce(max(rowid), 0) FROM activations").fetchall()
-    rows = ", ".join(map(str, range(0, last + 1, every)))  # an explicit list avoids a full scan
-    query = f'SELECT "start" FROM activations WHERE cluster = ? AND rowid IN ({rows}) ORDER BY 1'
-    starts = con.execute(query, [cluster]).fetchall()
-    return [start for (start,) in starts[:: RECONCILE_SLICE_ROWS // every][1:]]
-
-
-def _reconcile_slice(
-    con: DuckDBPyConnection, cluster: str, collected: datetime, span: tuple[datetime, datetime]
-) -> tuple[int, int]:
-    values = {"cluster": cluster, "since": span[0], "until": span[1]}
+def _reconcile_slice(con: DuckDBPyConnection, cluster: str, collected: datetime, span: Period) -> tuple[int, int]:
+    values = {"cluster": cluster, "since": span.since, "until": span.until}
     # Usually no activation is stored yet, which a cheap check of the IDs shows.
     any_stored = f"SELECT 1 FROM activations AS a SEMI JOIN staged USING (activation_id) WHERE {_IN_SLICE} LIMIT 1"
     if not con.execute(any_stored, values).fetchall():

@@ -2,6 +2,7 @@
 
 import datetime as dt
 import json
+from unittest.mock import Mock
 
 import pyarrow as pa
 import pyarrow.parquet
@@ -271,10 +272,12 @@ def test_conflicts_are_reported_and_not_applied(run_import, file, store):
 def test_reconciles_long_history_in_slices(run_import, file, store, monkeypatch):
     run_import("activations", file("a.csv", HEAD + rows("a,1,n1", "b,2,", "c,3,n1", "d,3,", "e,5,n1")))
     monkeypatch.setattr(ingest, "RECONCILE_SLICE_ROWS", 2)
-    assert [cut.hour for cut in store.read(lambda con: ingest._slice_boundaries(con, "c1"))] == [3, 5]
+    reconcile = Mock(wraps=ingest._reconcile_slice)
+    monkeypatch.setattr(ingest, "_reconcile_slice", reconcile)
     outcome = run_import(
         "activations", file("b.csv", HEAD + rows("a,7,n1", "b,2,n2", "c,3,n2", "d,3,n3", "e,0,n1", "f,4,n4"))
     )
+    assert [call.kwargs["span"].since.hour for call in reconcile.call_args_list[1:]] == [3, 5]
     assert (outcome.rows, outcome.duplicates) == (3, 3)
     assert outcome.notes[0].startswith("3 activations are already stored with a different")
     result = store.read(lambda con: con.execute("SELECT node FROM activations ORDER BY activation_id").fetchall())
