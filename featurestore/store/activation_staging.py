@@ -17,7 +17,7 @@ DuckDB's JSON reader converts OpenWhisk records to columns as follows:
 import json
 import re
 import tempfile
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 from pathlib import Path
 
@@ -28,6 +28,7 @@ import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from featurestore.schemas import RESOURCE_USAGE
+from featurestore.store.database import execute_counting
 from featurestore.store.queries import query_arrow
 from pipeline.errors import JSON_ERRORS, BadInput
 from pipeline.importers.wsk_output import is_wsk_output, read_wsk_records
@@ -264,38 +265,6 @@ def write_resource_usage(con: DuckDBPyConnection, cluster: str, rows: pa.Table) 
         return 0
     span = pc.min_max(rows["start"]).as_py()  # literal bounds let DuckDB skip other row groups
     con.register("measured", rows)
-    has_unchanged = _delete_changed_usage(con, cluster, span) if _has_usage_in(con, cluster, span) else False
-    skip_unchanged = (
-        "ANTI JOIN (SELECT activation_id FROM stored WHERE same) AS unchanged USING (activation_id)"
-        if has_unchanged
-        else ""
-    )
-    row = con.execute(
-        f"""
-        INSERT INTO activation_usage (cluster, {_USAGE_COLUMNS})
-        SELECT $cluster, {_USAGE_COLUMNS} FROM measured {skip_unchanged}
-        """,
-        {"cluster": cluster},
-    ).fetchone()
-    con.execute("DROP TABLE IF EXISTS stored")
-    con.unregister("measured")
-    return int(row[0]) if row is not None else 0
-
-
-def _has_usage_in(con: DuckDBPyConnection, cluster: str, span: Mapping[str, datetime]) -> bool:
-    """Return whether the resource usage of any activation that started in the time range is already stored.
-
-    Usually none is, and the comparison with stored rows can be skipped.
-    """
-    query = 'SELECT 1 FROM activation_usage WHERE cluster = $cluster AND "start" BETWEEN $min AND $max LIMIT 1'
-    return bool(con.execute(query, {"cluster": cluster, **span}).fetchall())
-
-
-def _delete_changed_usage(con: DuckDBPyConnection, cluster: str, span: Mapping[str, datetime]) -> bool:
-    """Delete stored resource usage rows that differ from the new ones, and return whether any are identical.
-
-    The new rows are in the table ``measured``. The temporary table ``stored`` lists the matches for the caller.
-    """
     con.execute(
         f"""
         CREATE OR REPLACE TEMP TABLE stored AS
@@ -306,14 +275,19 @@ def _delete_changed_usage(con: DuckDBPyConnection, cluster: str, span: Mapping[s
         """,
         {"cluster": cluster, **span},
     )
-    [[same, changed]] = con.execute(
-        "SELECT count(*) FILTER (same), count(*) FILTER (NOT same) FROM stored"
-    ).fetchall()
-    if changed:
-        con.execute(
-            "DELETE FROM activation_usage USING stored WHERE NOT same AND activation_usage.rowid = stored.place"
-        )
-    return bool(same)
+    con.execute("DELETE FROM activation_usage USING stored WHERE NOT same AND activation_usage.rowid = stored.place")
+    changed = execute_counting(
+        con,
+        f"""
+        INSERT INTO activation_usage (cluster, {_USAGE_COLUMNS})
+        SELECT $cluster, {_USAGE_COLUMNS} FROM measured
+        ANTI JOIN (SELECT activation_id FROM stored WHERE same) AS unchanged USING (activation_id)
+        """,
+        {"cluster": cluster},
+    )
+    con.execute("DROP TABLE stored")
+    con.unregister("measured")
+    return changed
 
 
 def read_function_intervals(
