@@ -201,14 +201,9 @@ def read_watermark(con: DuckDBPyConnection, cluster: str, source: str, scope: st
     return row[0].astimezone(UTC) if row is not None and row[0] is not None else None
 
 
-def oldest_watermark(con: DuckDBPyConnection, cluster: str, source: str) -> datetime | None:
-    """Return the time up to which every part of a data source has been collected, or None if none ever was."""
-    [[at]] = con.execute(
-        'SELECT min("at") FROM (SELECT max("at") AS "at" FROM watermarks WHERE cluster = ? AND source = ?'
-        " GROUP BY scope)",
-        [cluster, source],
-    ).fetchall()
-    return None if at is None else at.astimezone(UTC)
+def has_watermark(con: DuckDBPyConnection, cluster: str, source: str) -> bool:
+    """Return whether any part of a data source has ever been collected."""
+    return bool(con.execute("FROM watermarks WHERE cluster = ? AND source = ?", [cluster, source]).fetchall())
 
 
 def advance_watermark(con: DuckDBPyConnection, cluster: str, source: str, scope: str, at: datetime) -> None:

@@ -67,7 +67,7 @@ def choose_period(con: DuckDBPyConnection, cluster: str, now: datetime, span: ti
     last = newest_activation_start(con, cluster, now)
     ended = now if last is None else last + timedelta(seconds=1)
     until = now if last is None or last >= now - span else ended
-    is_imported = ended < until and queries.oldest_watermark(con, cluster, "activations") is None
+    is_imported = ended < until and not queries.has_watermark(con, cluster, "activations")
     return Period((ended if is_imported else until) - span, until)
 
 
