@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import pyarrow as pa
 
+from featurestore.arrow_conversion import decode_dictionaries
 from featurestore.records.hourly_loss import HOURLY_LOSS
 from featurestore.schemas import NODE_CAUSES
 from pipeline.objects.workloads import is_batch
@@ -308,11 +309,7 @@ def iter_rows(table: pa.Table, columns: Sequence[str] | None = None) -> Iterator
     Dictionary columns are decoded first, because converting them directly is about forty times slower.
     """
     selected = table if columns is None else table.select(columns)
-    fields = [
-        field.with_type(field.type.value_type) if pa.types.is_dictionary(field.type) else field
-        for field in selected.schema
-    ]
-    for batch in selected.cast(pa.schema(fields)).to_batches(max_chunksize=_ROWS_PER_BATCH):
+    for batch in decode_dictionaries(selected).to_batches(max_chunksize=_ROWS_PER_BATCH):
         yield from batch.to_pylist()
 
 

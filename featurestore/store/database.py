@@ -9,7 +9,7 @@ import os
 import shutil
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -472,7 +472,7 @@ class StagedBatch:
 Merge = Callable[[DuckDBPyConnection, StagedBatch], int]
 
 
-def execute_counting(con: DuckDBPyConnection, statement: str, values: dict[str, object]) -> int:
+def execute_counting(con: DuckDBPyConnection, statement: str, values: Sequence[object] | Mapping[str, object]) -> int:
     """Run a statement and return the number of rows that it inserted, updated or deleted."""
     row = con.execute(statement, values).fetchone()
     return int(row[0]) if row is not None else 0

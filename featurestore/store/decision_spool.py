@@ -123,8 +123,7 @@ def flush_spool(store: Store, directory: Path, *, files: int = 256) -> FlushResu
     Files of crashed processes are included, and concurrent flushes are safe. If `Store.write` raises, no file is
     deleted.
     """
-    adopt_orphaned_files(directory)
-    paths = sorted(directory.glob("decisions-*.jsonl"))[:files]
+    paths = list_ready_files(directory)[:files]
     decisions: list[RawDecision] = []
     refused = size = 0
     for count, path in enumerate(paths):

@@ -21,6 +21,7 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.records.trials import Enrolment
+from featurestore.store.database import execute_counting
 from featurestore.store.queries import query_arrow
 
 
@@ -189,9 +190,9 @@ def update_outcomes(con: DuckDBPyConnection, now: datetime) -> int:
         "DELETE FROM decision_outcomes USING placed WHERE decision_outcomes.cluster = placed.cluster"
         " AND decision_outcomes.decision = placed.decision"
     )
-    row = con.execute(_INSERT_OUTCOMES, {"now": now}).fetchone()
+    written = execute_counting(con, _INSERT_OUTCOMES, {"now": now})
     con.execute("DROP TABLE pending; DROP TABLE matched; DROP TABLE placed")
-    return int(row[0]) if row is not None else 0
+    return written
 
 
 def _match_generated_names(con: DuckDBPyConnection) -> pa.Table:

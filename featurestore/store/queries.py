@@ -330,8 +330,8 @@ def apply_retention(
     """
     deleted: dict[str, int] = {}
     for table, older, span in _RETENTION_RULES:
-        row = con.execute(f"DELETE FROM {table} WHERE {older}", [now - getattr(retention, span)]).fetchone()
-        deleted[table] = int(row[0]) if row is not None else 0
+        before = now - getattr(retention, span)
+        deleted[table] = execute_counting(con, f"DELETE FROM {table} WHERE {older}", [before])
     if trials is not None:
         values = {"before": now - retention.decisions, "trials": list(trials)}
         for table, time in (("trial_enrolments", '"at"'), ("trial_pods", "started"), ("trial_scores", '"at"')):

@@ -32,6 +32,7 @@ from featurestore.training import window_slices
 from featurestore.training.config import TrainingConfig
 from featurestore.training.engines.base import Engine, Progress, TrainingResult
 from featurestore.training.engines.output_tables import table_schema
+from featurestore.training.engines.slice_pooling import count_statuses
 from featurestore.verdict_rules import check_incidents
 from featurestore.windows.analysis import pool_slices
 from pipeline.records import Period
@@ -193,7 +194,7 @@ def combine_results(result: TrainingResult, windows: WindowResult) -> TrainingRe
         result,
         tables={**result.tables, "pairs": pairs},
         details={**details, "window_pairs": _without_pairs(details["window_pairs"], from_activations)},
-        metrics={**metrics, "pairs": dict(Counter(pairs["status"].cast(pa.string()).to_pylist()))},
+        metrics={**metrics, "pairs": count_statuses(pairs)},
     )
 
 
