@@ -78,12 +78,12 @@ def save_model(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Ta
 
     Args:
         con: Connection with an open write transaction.
-        model: The model's metadata. The number is assigned here.
+        model: The model's metadata. The number is assigned here. Only `select_model` pins a model.
         tables: Tables named as in `SNAPSHOT_TABLES` and `DETAIL_TABLES`. Missing tables are empty.
         keep: Number of models to keep for the cluster. The active model is never deleted.
     """
     pinned = con.execute("SELECT 1 FROM models WHERE cluster = ? AND pinned", [model.cluster]).fetchone() is not None
-    selected = model.active and (model.pinned or not pinned)
+    selected = model.active and not pinned
     [[number]] = con.execute(
         """
         SELECT coalesce(max(number) FILTER (model = $model), max(number) + 1, 1) FROM models WHERE cluster = $cluster
@@ -93,9 +93,9 @@ def save_model(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Ta
     same = con.execute("SELECT model FROM models WHERE cluster = ? AND model = ?", [model.cluster, model.model])
     _delete_models(con, model.cluster, [existing for (existing,) in same.fetchall()])
     if selected:
-        con.execute("UPDATE models SET active = false, pinned = false WHERE cluster = ?", [model.cluster])
+        con.execute("UPDATE models SET active = false WHERE cluster = ?", [model.cluster])
     con.execute(
-        "INSERT INTO models VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+        "INSERT INTO models VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, false)",
         [
             model.model,
             model.cluster,
@@ -107,7 +107,6 @@ def save_model(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Ta
             selected,
             json.dumps(dict(model.metrics), sort_keys=True, allow_nan=False),
             number,
-            model.pinned and selected,
         ],
     )
     insert_tables(con, model.cluster, model.model, tables)
