@@ -203,7 +203,7 @@ def get_decision(con: DuckDBPyConnection, decision: str) -> dict[str, Any] | Non
 def _insert_spooled(con: DuckDBPyConnection) -> int:
     [[rows]] = con.execute(
         """
-        INSERT INTO decisions SELECT spooled.* FROM spooled ANTI JOIN (
+        INSERT INTO decisions BY NAME SELECT spooled.* FROM spooled ANTI JOIN (
             SELECT decision FROM decisions
             WHERE "at" BETWEEN (SELECT min("at") FROM spooled) AND (SELECT max("at") FROM spooled)
         ) AS stored USING (decision)
@@ -271,8 +271,7 @@ def _to_table(decisions: list[RawDecision]) -> pa.Table:
     columns["at"] = pa.array([record.at.astimezone(UTC) for record in decisions], pa.timestamp("us", tz="UTC"))
     columns["satisfiable"] = pa.array([record.satisfiable for record in decisions], pa.bool_())
     columns["document"] = pa.array([bytes(record.document).decode() for record in decisions], pa.string())
-    order = ("decision", "at", "cluster", "namespace", "pod", "function", "mode", "snapshot", "satisfiable")
-    return pa.table({name: columns[name] for name in (*order, "outcome", "document")})
+    return pa.table(columns)
 
 
 def _to_enrolment_table(decisions: Iterable[Decision]) -> pa.Table:
