@@ -279,9 +279,8 @@ class Snapshot:
         models: The active model of each cluster.
         attribution: By cluster, the last training run's activation counts per attribution method, and its clock skew.
         tables: The tables of `TABLES`.
-        learning: Model metrics by cluster: ``drift`` by function,
-            ``calibration_error`` by status, and the ``stated`` and ``found`` probabilities by ``status/bin``.
-            ``full_nodes`` holds the expected slowdown on each node that is often full.
+        learning: Model metrics by cluster: ``drift`` by function, and the ``stated`` and ``found`` probabilities by
+            ``status/bin``. ``full_nodes`` holds the expected slowdown on each node that is often full.
         alias_key: The secret behind the aliases of `diagnosis.team_access.namespaces`.
     """
 

@@ -1,17 +1,22 @@
-"""No failure in reading the tenants' manifests holds back the findings."""
+"""What the service's assessment keeps when it fails, or reads only the newest windows."""
 
 from datetime import timedelta
+from itertools import pairwise
 from pathlib import Path
 from unittest.mock import Mock
 
+import pandas as pd
 import pytest
 
 from diagnosis.problems.published import NO_PLAN_NOTE, read_findings
-from featurestore.records.findings import Findings
+from featurestore.records.findings import Findings, SlowRollout
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
 from jobs.config import Settings, client_factories
+from jobs.history.findings_update import assess_and_publish
 from jobs.history.learn import run_training
+from pipeline.importers.frames import convert_windows
+from tests.support import slow_afternoon
 from tests.support.history import BEGIN, ingest_rows
 from tests.support.pod_windows import REPORT, simulate_windows
 
@@ -50,3 +55,21 @@ def test_only_the_job_after_an_unfinished_one_omits_the_manifests(
 
     with pytest.raises(SystemExit):
         train(settings)
+
+
+def test_collections_extend_a_slow_revision_for_a_day_and_remember_it_afterwards(tmp_path: Path) -> None:
+    """The revision began at minute 302. After 48 hours, its rollout is older than the windows that are read."""
+    stored = slow_afternoon.train(tmp_path)
+    settings = Settings(store=stored, clusters=[{"name": "c1", "kubernetes": {}}])
+    store = Store(stored.path)
+    rows = slow_afternoon.build_windows()
+    last = rows[rows["time"] == rows["time"].max()]
+    durations = []
+    for first, stop in pairwise([360, 600, 2880, 2890]):
+        since, until = (slow_afternoon.START.to_pydatetime() + timedelta(minutes=each) for each in (first, stop))
+        added = pd.concat(last.assign(time=at) for at in pd.date_range(since, until, freq="min", inclusive="left"))
+        ingest_rows(store, "windows", convert_windows(added)[0], until)
+        findings = read_findings(assess_and_publish(settings, store, "c1", Mock(return_value=until), since), "c1")
+        [[revision]] = [each.revisions for each in findings.other_causes if isinstance(each, SlowRollout)]
+        durations.append((revision.end - revision.start) / timedelta(minutes=1))
+    assert durations == [600 - 302, 1440, 1440]
