@@ -719,10 +719,11 @@ def _diagnose(finding: NoisyNeighbour, rows: pd.DataFrame, aggressor: pd.DataFra
     added_cpu_time = _measure_cpu_time(exposed) / _measure_cpu_time(quiet) - 1
     added_wait = _measure_wait(exposed) - _measure_wait(quiet)
     utilisation = _measure_utilisation(exposed)
-    # Compare the CPU time with the latency of the same windows, or an estimate that is too high passes for waiting.
+    # Compare the CPU time with the latency of the same windows. An estimate that is too high would pass for waiting,
+    # and one that is too low would hide it.
     slowdown = finding.slowdown or 0.0
     added_latency = _measure_latency(exposed) / _measure_latency(quiet) - 1
-    if finding.low is not None and added_latency < slowdown:
+    if finding.low is not None and math.isfinite(added_latency):
         slowdown = max(added_latency, finding.low)
     unexplained = 1 - added_cpu_time / max(slowdown, WINDOW_MIN_EFFECT)
 
