@@ -123,7 +123,9 @@ class FixTest:
         pauses_s = sum_runs(self._seconds[tested], ~is_harmful[tested])
         longest_s = float(pauses_s[: np.flatnonzero(is_harmful[tested]).max(initial=0)].max(initial=0.0))
         test_s = 0.0 if is_amount else min(_TEST.seconds, self._seconds[tested & is_harmful].sum() / 2)
-        levels = [self._measure_victim(trial), *(self._measure_caller(each, trial) for each in self.callers)]
+        levels = []
+        if self.finding.kind is ResourceKind.COMPUTE:
+            levels = [self._measure_victim(trial), *(self._measure_caller(each, trial) for each in self.callers)]
         return Reference(
             load=load,
             node_load=float(np.median(self._node_load[is_exposed])) if self._culprit else None,
@@ -407,8 +409,13 @@ class FixTest:
 
     @cached_property
     def _is_confounded(self) -> Mask:
-        """The victim's windows in incidents that have another culprit or resource."""
+        """The victim's windows in incidents that have another culprit or resource.
+
+        A lack of CPU or I/O hides no other shortage, because incidents are explained by it last.
+        """
         others = [each for each in self.incidents if each.id not in self.finding.incidents]
+        if self.finding.kind is not ResourceKind.COMPUTE:
+            others = [each for each in others if each.kind is not ResourceKind.COMPUTE]
         return self._flag_incidents(each for each in others if each.culprits or each.kind is not self.finding.kind)
 
     @cached_property
@@ -458,8 +465,6 @@ class FixTest:
 
     def _list_signals(self) -> list[Signal]:
         finding = self.finding
-        if finding.kind is not ResourceKind.COMPUTE:
-            return []
         if isinstance(finding, NoisyNeighbour) and finding.is_tail_only:
             return [Signal.SLOW_REQUESTS]
         return [
