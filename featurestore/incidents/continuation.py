@@ -33,14 +33,14 @@ def continue_incidents(
     """Return the incidents that were `found` in a timeline, and those that reach into it, with their whole length."""
     incidents = list(found)
     # The last part of a shortage comes first, so that it gets the exits of a reading that spans several parts.
-    for old in sorted(known, key=lambda old: any(follows(other, old) for other in known)):
+    for old in sorted(known, key=lambda old: _has_successor(old, known)):
         if old.node != timeline.node or old.last_seen.timestamp() <= timeline.start:
             continue
         of_others = {victim.workload for other in known if is_parallel(old, other) for victim in other.victims}
         readings = [new for new in incidents if is_same(old, new)]
         if any(_can_replace(new, old, timeline) for new in readings):
             continue
-        if any(follows(other, old) for other in known):  # Only the last part of a shortage can go on.
+        if _has_successor(old, known):  # Only the last part of a shortage can go on.
             incidents = [new for new in incidents if new not in readings]
             continue
         whole = _prolong(old, timeline)
@@ -51,6 +51,12 @@ def continue_incidents(
             whole = _add_reading(whole, replace(reading, victims=own))
         incidents.append(whole)
     return incidents
+
+
+def _has_successor(incident: Incident, known: Sequence[Incident]) -> bool:
+    """Return whether its resource ran short again, at once or later. A gap in the data also divides a shortage."""
+    others = [each for each in known if (each.node, each.resource) == (incident.node, incident.resource)]
+    return any(follows(other, incident) or other.start > incident.last_seen for other in others)
 
 
 def _can_replace(reading: Incident, old: Incident, timeline: NodeTimeline) -> bool:

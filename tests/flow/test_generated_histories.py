@@ -53,6 +53,21 @@ def test_more_failures_do_not_make_an_ineffective_change_a_partial_fix(tmp_path:
     assert find_violations(truth, outputs) == {}
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "seed",
+    [8674, 8634, 8785],
+    ids=[
+        "fewer threads are a fix although they have diluted the estimate",
+        "a busy node does not keep a memory limit from being tested",
+        "a gap in an outage loses no failures of replaced pods and counts none twice",
+    ],
+)
+def test_overlapping_stories_break_no_rule(tmp_path: Path, seed: int) -> None:
+    history = draw_history(seed)
+    assert find_violations(*observe(history, tmp_path)) == {}, str(history)
+
+
 @needs_prometheus
 @pytest.mark.prometheus
 @pytest.mark.parametrize("seed", [10, 12], ids=["conntrack, lost cache, refilled gap", "crowding, evictions, gap"])
