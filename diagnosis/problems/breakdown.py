@@ -157,7 +157,8 @@ def _select_problems(
     costs = _sum_by_problem(answer.all_causes)
     disruptive = {finding.problem_id for finding in answer.all_causes if finding.harm.is_disruptive}
     shown = disruptive | {finding.problem_id for finding in answer.all_causes if is_notable(finding)}
-    shown |= {name for name, cost_s in costs.items() if cost_s > _MIN_NAMED_SHARE * sum(costs.values())}
+    if main:
+        shown |= {name for name, cost_s in costs.items() if cost_s > _MIN_NAMED_SHARE * sum(costs.values())}
     problems = [each for each in list_problems(answer, answer.all_causes) if each.id in shown]
     first = main.problem_id if main else ""
     return sorted(problems, key=lambda each: (each.id not in disruptive, each.id != first, -costs[each.id]))
@@ -264,10 +265,13 @@ def _cut_loss(loss: pa.Table, incidents: Sequence[Incident], measured: MeasuredR
 
 
 def _find_main_cause(findings: Sequence[Finding], measured: MeasuredRange) -> Finding | None:
-    """Return the worst finding of the problem whose undoing would remove most of the delay."""
+    """Return the worst finding of the problem whose undoing would remove most of the delay.
+
+    Background is no main cause in a range that was not slower than usual.
+    """
     undoing = measured.estimate_undoing()
     savings = defaultdict[str, float](float)
-    delayed = [each for each in findings if each.request_s]
+    delayed = [each for each in findings if each.request_s and (measured.excess_s or not each.is_background)]
     for finding in delayed:
         saved_s = sum(seconds for origin, seconds in undoing.items() if _is_finding_of(origin, finding))
         savings[finding.problem_id] += saved_s or finding.request_s or 0.0

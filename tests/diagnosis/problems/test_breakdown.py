@@ -78,6 +78,17 @@ def test_a_rise_that_the_callee_measured_is_not_blamed_on_a_busy_caller() -> Non
     assert answer.place == API
 
 
+@pytest.mark.parametrize(("slow_ms", "main_cause"), [(24, None), (76, "neighbours")])
+def test_background_is_no_main_cause_of_a_range_that_was_not_slower(slow_ms: float, main_cause: str | None) -> None:
+    """One slow minute adds 0.7 % or 9.3 % to the range."""
+    is_slow = np.arange(360) == 190
+    history = build_history([pod(API, np.where(is_slow, slow_ms, 20.0))])
+    known = {"hour": RANGE.since, "source": "windows", "cause": "neighbour", "victim": API, "aggressor": HOG}
+    known |= {"request_s": 0.6 * (slow_ms - 20), "minutes": bytes(10 * [0] + [255] + 49 * [0])}
+    answer = ask(API, history, Findings(findings=[NoisyNeighbour(victim=API, aggressor=HOG, slowdown=0.2)]), known)
+    assert answer.main_cause == main_cause
+
+
 def test_a_gap_in_the_calls_is_not_the_callers_own_time() -> None:
     calls = call(FRONT, API, step(10, 50)).drop(range(190, 210))
     answer = ask(FRONT, build_history([pod(FRONT, step(15, 55))], [calls]))
