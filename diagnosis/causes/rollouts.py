@@ -77,11 +77,13 @@ def find_slow_revisions(
         for name, pods in serving.groupby("workload")
     }
     since_s = since.timestamp() if since else -math.inf
-    known = {(each.workload, each.start.timestamp()): (each.old_latency_s, each.latency_s) for each in earlier}
+    earlier_latencies = {
+        (each.workload, each.start.timestamp()): (each.old_latency_s, each.latency_s) for each in earlier
+    }
 
     def measure_slowdown(workload: str, own: pd.DataFrame, rollout: Rollout) -> tuple[float, float] | None:
         if rollout.start_s < since_s:
-            return known.get((workload, rollout.start_s))
+            return earlier_latencies.get((workload, rollout.start_s))
         if not _has_step(own, rollout):
             return None
         nearby = mark_windows(windows.filter(np.abs(start_s - rollout.start_s) < reach_s), claims)
@@ -97,7 +99,7 @@ def find_slow_revisions(
 
     revisions = []
     for workload, rollouts in rollouts_of.items():
-        has_news = any(each.start_s >= since_s or (workload, each.start_s) in known for each in rollouts)
+        has_news = any(each.start_s >= since_s or (workload, each.start_s) in earlier_latencies for each in rollouts)
         if not has_news or is_batch(workload):
             continue
         own = _read_latencies(windows.select(_LATENCY_COLUMNS).take(rows_of[workload]))

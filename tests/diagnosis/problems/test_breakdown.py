@@ -83,9 +83,9 @@ def test_background_is_no_main_cause_of_a_range_that_was_not_slower(slow_ms: flo
     """One slow minute adds 0.7 % or 9.3 % to the range."""
     is_slow = np.arange(360) == 190
     history = build_history([pod(API, np.where(is_slow, slow_ms, 20.0))])
-    known = {"hour": RANGE.since, "source": "windows", "cause": "neighbour", "victim": API, "aggressor": HOG}
-    known |= {"request_s": 0.6 * (slow_ms - 20), "minutes": bytes(10 * [0] + [255] + 49 * [0])}
-    answer = ask(API, history, Findings(findings=[NoisyNeighbour(victim=API, aggressor=HOG, slowdown=0.2)]), known)
+    estimate = {"hour": RANGE.since, "source": "windows", "cause": "neighbour", "victim": API, "aggressor": HOG}
+    estimate |= {"request_s": 0.6 * (slow_ms - 20), "minutes": bytes(10 * [0] + [255] + 49 * [0])}
+    answer = ask(API, history, Findings(findings=[NoisyNeighbour(victim=API, aggressor=HOG, slowdown=0.2)]), estimate)
     assert answer.main_cause == main_cause
 
 

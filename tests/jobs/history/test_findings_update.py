@@ -1,4 +1,4 @@
-"""What the service's assessment keeps when it fails, or reads only the newest windows."""
+"""Test the service's assessment after a failure, and when it reads only the newest windows."""
 
 from datetime import timedelta
 from itertools import pairwise
