@@ -20,10 +20,10 @@ from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
 from pipeline.formats import capitalize
 from pipeline.workload_names import WorkloadName, replace_names
 from rules.affinity.pod_terms import find_term_obstacle
-from rules.plugins.interference import NO_EXPECTED_GAIN
+from rules.plugins.interference import FOLLOWS_LOAD
 from rules.view.function_arrays import namespace_of
 from rules.view.policy_settings import Policy
-from rules.view.snapshot_conversion import read_withheld_pairs, read_workloads, select_cluster
+from rules.view.snapshot_conversion import read_load_pairs, read_workloads, select_cluster
 
 #: The rule ``interference`` decides this for each pod, from the pods that run at that time.
 BEST_NODE_NOTE = "A function's pod still joins a culprit if all other nodes are worse."
@@ -106,7 +106,7 @@ class _Checker:
         is_stale: bool,
     ) -> None:
         self._workloads = read_workloads(tables)
-        self._withheld = read_withheld_pairs(tables)
+        self._withheld = read_load_pairs(tables)
         self._function_namespaces = function_namespaces
         # A function that has no pod now will get one where the others run.
         self._usual_namespaces = set[str]().union(*function_namespaces.values()) or {""}
@@ -125,7 +125,7 @@ class _Checker:
         if finding.slowdown is not None and finding.slowdown < self._policy.min_slowdown:
             return WebhookStatus(False, "The mean latency rises too little for the webhook to act. Follow the plan.")
         if (finding.victim, finding.aggressor) in self._withheld:
-            return WebhookStatus(False, f"The webhook adds no term, because {NO_EXPECTED_GAIN}. Follow the plan.")
+            return WebhookStatus(False, f"The webhook adds no term, because {FOLLOWS_LOAD}. Follow the plan.")
         sides = []
         for name, other in ((finding.victim, finding.aggressor), (finding.aggressor, finding.victim)):
             sides += [self._check_pods(name, namespace, other) for namespace in sorted(self._namespaces_of(name))]

@@ -70,7 +70,7 @@ def make_plan(run: Run, model: Model, *, has_consent: bool, for_teams: bool = Fa
 def publish(run: Run, model: Model) -> Snapshot:
     """Return the snapshot with the service's findings, which say where the webhook may add terms."""
     state = _read_state(run, has_consent=False)
-    options = AssessmentOptions(read_state=lambda: state, for_webhook=True)
+    options = AssessmentOptions(read_state=lambda: state)
     findings = assess(read_evidence(model.snapshot, CLUSTER, RETENTION), model.windows, options)
     rows = [{"cluster": CLUSTER, "document": encode_plan(findings)}]
     plans = pa.Table.from_pylist(rows, model.snapshot["plans"].schema)

@@ -69,7 +69,6 @@ def read_findings(
         subjects = [finding.subject for finding in findings.findings]
         neighbours = group_neighbours(_for_all_node_types(tables["pairs"]), _list_workloads(tables), subjects)
         findings = replace(findings, neighbours=neighbours)
-    findings = replace(findings, term_choice=None)
     period = period or find_recent_period(snapshot, cluster)
     if period is None:
         return add_problems(findings)

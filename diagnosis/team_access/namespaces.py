@@ -258,7 +258,6 @@ def _select_findings(findings: Findings, namespace: Namespace) -> Findings:
         not_assessed=[entry for entry in findings.not_assessed if namespace.owns(entry.workload)],
         latency_metrics={name: metric for name, metric in findings.latency_metrics.items() if namespace.owns(name)},
         inventory=findings.inventory,
-        term_choice=findings.term_choice,
     )
 
 

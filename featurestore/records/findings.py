@@ -41,7 +41,6 @@ from featurestore.records.incidents import (
     SharedResource,
     classify_resource,
 )
-from featurestore.records.load_curves import TermChoice
 from featurestore.records.problems import Alert, Problem
 from featurestore.records.proofs import KnownChange, Proof, Receipt, Reference, Value
 from featurestore.records.risks import Risk
@@ -603,7 +602,6 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         chosen_fixes: The fixes of `plan` and of `team_plans`, for the service's memory. No report has any.
         changes: The changes to victims and culprits, and the added nodes. The service keeps them in its memory.
         settings: The last known settings of those workloads, which it keeps there too.
-        term_choice: Which terms the webhook may add where any load hurts, once that is forecast. No report has it.
         baseline: The answer to ``scan --baseline``.
         findings: The noisy neighbours, the most harmful in the period first. It includes fixed and quiet ones.
         gaps: The times of an hour or more in the period that have no data.
@@ -641,7 +639,6 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     chosen_fixes: list[ChosenFix] = []
     changes: list[KnownChange] = []
     settings: dict[str, dict[str, Value]] = {}
-    term_choice: TermChoice | None = None
     baseline: BaselineCheck | None = None
     findings: list[NoisyNeighbour] = []
     gaps: list[tuple[datetime, datetime]] = []

@@ -6,7 +6,6 @@ The *load* is the share of a node's CPUs that other pods use. `featurestore.wind
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
-import msgspec
 import numpy as np
 
 from featurestore.array_types import Floats
@@ -23,18 +22,6 @@ class LoadCurve(NamedTuple):
 
     coefficients: tuple[float, ...]
     cpu_inflation: float
-
-
-class TermChoice(msgspec.Struct, frozen=True):
-    """The forecast's choice of the webhook's terms in such a cluster.
-
-    Attributes:
-        avoided_culprits: A slowdown that follows the load gets terms only if its culprit is listed here.
-        withheld_pairs: The victim and the culprit of each other slowdown that gets none.
-    """
-
-    avoided_culprits: list[str] = []
-    withheld_pairs: list[tuple[str, str]] = []
 
 
 def read_curves(assessments: Iterable[Mapping[str, Any]]) -> dict[str, LoadCurve]:

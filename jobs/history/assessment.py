@@ -36,7 +36,7 @@ from featurestore.arrow_conversion import to_records
 from featurestore.incidents.history.claims import list_claims, mark_windows
 from featurestore.records.findings import CpuLimit, Finding, Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import RETENTION, REVISED_PERIOD
-from featurestore.records.load_curves import LoadCurve, TermChoice, read_curves
+from featurestore.records.load_curves import LoadCurve, read_curves
 from featurestore.records.memory import Memory
 from featurestore.store import window_queries
 from featurestore.store.database import Store
@@ -50,14 +50,12 @@ from rules.remedies import known_changes
 from rules.remedies.delivery.helm_values import ValuesFinder
 from rules.remedies.memory_risks import list_risks
 from rules.remedies.model.cluster import Cluster
-from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.model.patches import read_mapping
 from rules.remedies.options.batch_pool import is_accepted_harm
 from rules.remedies.options.reserve import list_unprotected
 from rules.remedies.options.restrain import is_advisor
 from rules.remedies.plan import add_plan, build_state, describe_state
 from rules.remedies.state import PlanState
-from rules.remedies.webhook_terms import choose_terms
 from rules.view.policy_settings import Mode
 
 #: The findings are measured in this many of the newest windows, or in the newest day if that has more.
@@ -93,7 +91,6 @@ class AssessmentOptions:
         mode: The webhook's mode for their pods, or None if it serves another cluster.
         measure_reach: Finds which activations of some findings the webhook can help.
         for_teams: Whether to add the plan of each harmed namespace.
-        for_webhook: Whether to forecast which terms the webhook should add.
         function_teams: The namespace that may see each function.
         charts: The charts with which Helm values are proven, by release.
         save_states: Receives the findings with their states before the plan is made, which may fail.
@@ -114,7 +111,6 @@ class AssessmentOptions:
     mode: Mode | None = "observe"
     measure_reach: Callable[[Sequence[NoisyNeighbour]], function_remedy.WebhookReach | None] = lambda findings: None
     for_teams: bool = False
-    for_webhook: bool = False
     function_teams: Mapping[str, str] | None = None
     charts: Mapping[str, ValuesFinder] | None = None
     save_states: Callable[[Findings], None] = lambda findings: None
@@ -202,8 +198,6 @@ def complete_findings(
 
     # Make the plan.
     findings = _plan_services(findings, evidence, history, cluster, memory, options)
-    if options.for_webhook:
-        findings = replace(findings, term_choice=_choose_terms(findings, evidence, history, cluster, options))
     if excess:
         findings = replace(findings, risks=list_risks(build_state(findings, cluster, history.memory_peaks), excess))
     if api_note and findings.plan:
@@ -363,18 +357,6 @@ def _plan_services(
         chosen_fixes=memory.chosen_fixes if options.for_teams else (),
     )
     return replace(planned, findings=findings.findings)
-
-
-def _choose_terms(
-    findings: Findings, evidence: Evidence, history: History, cluster: Cluster | None, options: AssessmentOptions
-) -> TermChoice:
-    """Apply `choose_terms`. Between two trainings, the service keeps its choice."""
-    if options.keeps_measurements and options.previous and options.previous.term_choice is not None:
-        return options.previous.term_choice
-    if evidence.period and (load := read_cluster_load(history.windows, evidence.period, _read_load_curves(evidence))):
-        with ErrorBoundary():
-            return choose_terms(build_state(findings, cluster), load, options.functions)
-    return TermChoice()
 
 
 def _plan_functions(findings: Findings, options: AssessmentOptions) -> Findings:

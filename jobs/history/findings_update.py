@@ -129,7 +129,6 @@ def update_findings(
             since=since,
             was_interrupted=was_interrupted,
             alerting=alerting,
-            for_webhook=True,
             save=save_states,
         )
     except Exception:
@@ -161,13 +160,12 @@ def assess_store(
     since: datetime | None = None,
     was_interrupted: bool = False,
     alerting: AlertOptions | None = None,
-    for_webhook: bool = False,
     save: Callable[[Findings], None] = lambda findings: None,
 ) -> Findings:
     """Apply `assess` to a cluster's model in the snapshot and its history in the store.
 
     The findings report the last `length` of the data. If the last attempt `was_interrupted`, the `api` is not read.
-    `since` is as in `update_findings`. `alerting`, `for_webhook` and `save` become `AssessmentOptions`.
+    `since` is as in `update_findings`. `alerting` and `save` become `AssessmentOptions`.
     """
     evidence = published.read_evidence(snapshot, cluster, length)
     newest, notes = _choose_windows(store, cluster, snapshot.created)
@@ -206,7 +204,6 @@ def assess_store(
         mode=_find_function_mode(snapshot, cluster, policy) if policy.is_served else None,
         measure_reach=partial(_measure_reach, store, snapshot, cluster, policy),
         for_teams=True,
-        for_webhook=for_webhook,
         function_teams=map_function_teams(snapshot, cluster),
         save_states=save,
     )

@@ -10,8 +10,8 @@ Every activation counts equally, by its relative slowdown. One activation of the
 co-runner, or only part of a long one, so the cost of a victim is scaled by the ratio of their median durations.
 
 Other workloads, such as Deployments, are treated like functions whose pods are always busy. Terms select them by
-their owner's selector, and are never required. Where any load hurts, a slowdown gets a term only if that is expected
-to help the cluster as a whole (`rules.remedies.webhook_terms`).
+their owner's selector, and are never required. A slowdown that only follows the load of the node gets no
+term, because the pod would merely trade one neighbour for another.
 """
 
 from collections import defaultdict
@@ -71,11 +71,8 @@ _LARGE_CLUSTER_HARM_RATIO: Final = 2.0
 #: A smaller cost does not change a score.
 _NEGLIGIBLE: Final = 0.0005
 
-#: Why a pair in `SnapshotIndex.withheld_pairs` gets no term, as a clause.
-NO_EXPECTED_GAIN: Final = (
-    "anti-affinity is not expected to help the cluster as a whole: any pod's load slows its services down, and the"
-    " term could make other nodes busier"
-)
+#: Why a pair in `SnapshotIndex.load_pairs` gets no term, as a clause.
+FOLLOWS_LOAD: Final = "the harm follows the load of the node, whichever pod causes that load"
 
 
 class ConfidentPair(NamedTuple):
@@ -108,7 +105,7 @@ class InterferenceProfile:
     Attributes:
         weighted_cost: Each pair's cost, weighted by the victim's importance and the ratio of durations.
         confident: The pairs that produce terms and explanations, most costly first.
-        withheld: The workloads of the pairs that get no term because of `NO_EXPECTED_GAIN`.
+        withheld: The workloads of the pairs that get no term because of `FOLLOWS_LOAD`.
         weights: The weight of the anti-affinity to each function or workload that the terms can select.
         mutual_weights: The higher of each weight and that of the other side's term against this function.
         terms: The preferred anti-affinity terms, each with the action name labels that it selects, if any.
@@ -181,7 +178,7 @@ def _advise(
                 yield Reason("no_term", obstacle)
         if profile.withheld:
             names = ", ".join(view.functions.names[other] for other in profile.withheld[: policy.max_pairs])
-            yield Reason("no_term", f"no term avoids {names}, because {NO_EXPECTED_GAIN}")
+            yield Reason("no_term", f"no term avoids {names}, because {FOLLOWS_LOAD}")
         yield from explain_preferred_only(NAME, request, bool(profile.weights), bool(excluded))
         for other, counts in unlabelled.items():
             nodes = ", ".join(view.nodes.names[node] for node in np.flatnonzero(counts)[: policy.max_named_nodes])
@@ -318,7 +315,7 @@ def _is_large_cluster(view: View) -> bool:
 def _is_withheld(view: View, pair: ConfidentPair) -> bool:
     table = view.pairs
     names = (table.names[table.victim[pair.row]], table.names[table.aggressor[pair.row]])
-    return names in view.snapshot.withheld_pairs
+    return names in view.snapshot.load_pairs
 
 
 def _build_profile(request: Request, view: View, policy: Policy) -> InterferenceProfile:

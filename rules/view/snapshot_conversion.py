@@ -1,6 +1,6 @@
 """Converts the Arrow tables of a snapshot to the NumPy arrays that the placement rules read."""
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import product
 from typing import Any, Final
@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 from featurestore.array_types import Floats, Ids, Ints, Mask
 from featurestore.arrow_conversion import to_codes, to_floats, to_ints, unique_strings
 from featurestore.records.incidents import HarmKind, Incident
-from featurestore.records.load_curves import TermChoice, follows_load, read_curves
+from featurestore.records.load_curves import follows_load, read_curves
 from featurestore.records.verdicts import PairStatus, Reason, Signal, Verdict
 from featurestore.schemas import INTERFERENCE_PROFILES
 from featurestore.snapshot import FUNCTION_COLUMNS, Snapshot, iter_rows
@@ -404,28 +404,12 @@ def read_pairs(table: pa.Table, functions: Sequence[str]) -> Pairs:
     )
 
 
-class _SavedChoice(msgspec.Struct):
-    """The field of `featurestore.records.findings.Findings` that decides about terms."""
-
-    term_choice: TermChoice | None = None
-
-
-def read_withheld_pairs(tables: Mapping[str, pa.Table]) -> frozenset[tuple[str, str]]:
-    """Return the victim and the aggressor of each pair that gets no term, because no gain is expected from one."""
+def read_load_pairs(tables: Mapping[str, pa.Table]) -> frozenset[tuple[str, str]]:
+    """Return the victim and the aggressor of each found pair whose only known harm follows the load of the node."""
     assessments = tables["workload_assessments"]
     curves = read_curves(iter_rows(assessments.filter(pc.is_valid(assessments["load_curve"]))))
     if not curves:
         return frozenset()
-    choice = TermChoice()
-    for document in tables["plans"]["document"].to_pylist():
-        choice = msgspec.json.decode(document, type=_SavedChoice).term_choice or choice
-    load_pairs = _read_load_pairs(tables, curves)
-    unfavoured = [(victim, culprit) for victim, culprit in load_pairs if culprit not in choice.avoided_culprits]
-    return frozenset((*unfavoured, *choice.withheld_pairs))
-
-
-def _read_load_pairs(tables: Mapping[str, pa.Table], curves: Collection[str]) -> frozenset[tuple[str, str]]:
-    """Return the victim and the aggressor of each found pair whose only known harm follows the load of the node."""
     pairs = tables["pairs"]
     is_found = _lookup(pairs["verdict"], [Verdict.FOUND]) == 0
     is_from_incidents = _lookup(pairs["reason"], [Reason.INCIDENT, Reason.REPEATED_INCIDENTS]) >= 0

@@ -52,7 +52,7 @@ class SnapshotIndex:
         full_nodes: The slowdown that an activation can expect on each node that is often full, by node name.
         profiles: The interference profile of each workload whose class is known, by name.
         findings: The open findings.
-        withheld_pairs: The victim and the aggressor of each slowdown for which no term is expected to help.
+        load_pairs: The victim and the aggressor of each pair whose harm follows the load of the node.
     """
 
     cluster: str
@@ -67,7 +67,7 @@ class SnapshotIndex:
     full_nodes: Mapping[str, float]
     profiles: Mapping[str, Mapping[str, Any]]
     findings: OpenFindings
-    withheld_pairs: frozenset[tuple[str, str]]
+    load_pairs: frozenset[tuple[str, str]]
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
@@ -209,7 +209,7 @@ def index_snapshot(
         full_nodes=snapshot.learning.get(cluster, {}).get("full_nodes", {}),
         profiles=snapshot_conversion.read_interference_profiles(tables["workload_summaries"]),
         findings=read_open_findings(tables),
-        withheld_pairs=snapshot_conversion.read_withheld_pairs(tables),
+        load_pairs=snapshot_conversion.read_load_pairs(tables),
     )
 
 

@@ -7,10 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from colocation_advisor.doctor.webhook_checks import check_findings
-from diagnosis.problems.published import encode_plan
-from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour
+from featurestore.records.findings import CpuLimit, NoisyNeighbour
 from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentVictim
-from featurestore.records.load_curves import TermChoice
 from jobs.config import Settings
 from jobs.config.client_factories import build_policy
 from rules.view.policy_settings import Policy
@@ -59,11 +57,10 @@ KILL = build_kill(culprits=[IncidentConsumer(HOG, 1.0)])
 DELAYED = IncidentVictim(workload=WEB, harm=[HarmKind.WAITING])
 
 
-def busy_cluster(resource="cpu", curve_of=WEB, incident=None, choice=None, **pair):
+def busy_cluster(resource="cpu", curve_of=WEB, incident=None, **pair):
     tables = {
         "window_pairs": [{"victim": WEB, "aggressor": HOG, "resource": resource}],
         "workload_assessments": [{"workload": curve_of, "load_curve": [0.5, 0.3], "cpu_inflation": 0.4}],
-        "plans": [{"document": encode_plan(Findings(term_choice=choice))}],
     }
     if incident:
         tables["incidents"] = [{"document": msgspec.json.encode(incident).decode()}]
@@ -77,10 +74,7 @@ def busy_cluster(resource="cpu", curve_of=WEB, incident=None, choice=None, **pai
     [
         (busy_cluster(), False),
         (busy_cluster(curve_of=ETL, signal="cpu_pressure"), False),
-        (busy_cluster(choice=TermChoice([ETL])), False),
-        (busy_cluster(choice=TermChoice([HOG])), True),
         (busy_cluster(resource="disk"), True),
-        (busy_cluster(resource="disk", choice=TermChoice(withheld_pairs=[(WEB, HOG)])), False),
         (busy_cluster(curve_of=ETL), True),
         (busy_cluster(incident=KILL), True),
         (busy_cluster(incident=replace(KILL, resource="cpu", victims=[DELAYED])), False),
@@ -88,22 +82,19 @@ def busy_cluster(resource="cpu", curve_of=WEB, incident=None, choice=None, **pai
     ids=[
         "latency",
         "waiting",
-        "another culprit",
-        "expected gain",
         "disk",
-        "disk at a loss",
         "no curve",
         "kills",
         "shortages of CPU",
     ],
 )
-def test_where_any_load_hurts_the_forecast_decides_about_a_term(scenario, acts):
+def test_harm_that_follows_the_load_gets_no_anti_affinity(scenario, acts):
     status = check(scenario, HOG, Policy(mode="prefer"))
     results = [scenario.advise(replica(name), mode="prefer") for name in (WEB, HOG)]
     assert ["podAntiAffinity" in str(result.patch) for result in results] == [acts, acts]
     assert status.acts == acts
     for explanation in (status.explanation, str(results[0].reasons)):
-        assert ("cluster as a whole" in explanation) != acts
+        assert ("follows the load" in explanation) != acts
 
 
 def test_a_withheld_term_leaves_the_declared_affinity():

@@ -2,13 +2,11 @@
 
 Each pod starts and ends as it did, and gets a node from the scores in `rules.remedies.model.scores`. Its latency then
 follows from its service's load curve. Ties make the scheduler's choice random, so each layout is played in several
-*draws*. The forecast ignores rules between pods, except for the default spread and the webhook's terms in
-`Forecast.predict_with_terms`.
+*draws*. The forecast ignores rules between pods, except for the default spread.
 """
 
 import math
-from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -18,7 +16,7 @@ from featurestore.array_types import Floats, Ints, Mask
 from featurestore.records.load_curves import predict_latency
 from pipeline.workload_names import WorkloadName
 from rules.affinity.node_terms import HOSTNAME
-from rules.affinity.replica_spreading import ZONE, current_weights, default_spreading
+from rules.affinity.replica_spreading import ZONE
 from rules.framework.advice import Json
 from rules.remedies.model import scores
 from rules.remedies.model.cluster import (
@@ -30,8 +28,6 @@ from rules.remedies.model.cluster import (
 )
 from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.model.rollout import find_tie_to_node
-from rules.view.node_arrays import Nodes
-from rules.view.workloads import LabelSelector
 
 _DRAWS: Final = 4
 #: A larger cluster is represented by a sample of about this many nodes, and by the same share of its pods.
@@ -41,12 +37,6 @@ _RESOURCES: Final = ("cpu", "memory", "pods")
 POOL_WEIGHT: Final = 100
 #: The load of a node and the CPU time of its requests raise each other. They have settled after this many rounds.
 _ROUNDS: Final = 8
-#: With terms, the result depends on the order in which the pods of one step start. This many orders are played.
-_ORDERS: Final = 6
-_DEFAULT_SPREADING: Final = default_spreading("Deployment", LabelSelector())
-
-#: The weights of each workload's preferred anti-affinity, by the workload that it avoids.
-TermWeights = Mapping[str, Mapping[str, int]]
 
 
 class Layout(NamedTuple):
@@ -96,59 +86,10 @@ class _Sample(NamedTuple):
 
 
 class _Event(NamedTuple):
-    """The start or the end of a pod. The webhook sees only the pods that it `admits`."""
+    """The start or the end of a pod."""
 
     pod: int
     starts: bool
-    admits: bool = False
-
-
-class _Pair(NamedTuple):
-    """A slowdown that no curve explains: the victim's positions among the services' rows, and the culprit's rows."""
-
-    slowdown: float
-    victim_rows: Ints
-    culprit_pod: Ints
-    culprit_step: Ints
-
-
-class _Terms:
-    """The webhook's terms in several copies of one layout, whose nodes are the given row of a `_Sample`."""
-
-    def __init__(
-        self, term_sets: Sequence[TermWeights], workloads: Sequence[str], nodes: Nodes, sample: Ints
-    ) -> None:
-        self._nodes = nodes
-        self._sample = sample
-        codes = {name: code for code, name in enumerate(workloads)}
-        # The scheduler also applies the terms of running pods to a new pod.
-        self._weights: dict[int, dict[int, Floats]] = defaultdict(
-            lambda: defaultdict(lambda: np.zeros(len(term_sets)))
-        )
-        for position, term_set in enumerate(term_sets):
-            for workload, weights in term_set.items():
-                for avoided, weight in weights.items():
-                    self._weights[codes[workload]][codes[avoided]][position] += weight
-                    self._weights[codes[avoided]][codes[workload]][position] += weight
-
-    def sum_weights(self, code: int, replicas: Floats) -> Floats:
-        """Return the weight of the terms between a new pod and other workloads, shape (n_layouts, n_draws, n)."""
-        total = np.zeros(replicas.shape[1:])
-        for other, weights in self._weights[code].items():
-            total += weights[:, None, None] * replicas[other]
-        return total
-
-    def weigh_spreading(self, against_others: Floats, feasible: Mask, on_node: Floats, in_zone: Floats) -> Floats:
-        """Return the same for the terms among a pod's replicas, which the webhook adds to keep them spread."""
-        total = np.zeros(against_others.shape)
-        for index in zip(*np.nonzero(against_others.any(axis=-1) & on_node.any(axis=-1)), strict=True):
-            penalties = np.zeros(len(self._nodes))
-            penalties[self._sample] = against_others[index] / 2
-            allowed = np.zeros(len(self._nodes), bool)
-            allowed[self._sample] = feasible[index]
-            for_node, for_zone = current_weights(_DEFAULT_SPREADING, penalties, allowed, self._nodes, (0, 0))
-            total[index] = 2 * (for_node * on_node[index] + for_zone * in_zone[index])
-        return total
 
 
 def runs_on_every_node(workload: str) -> bool:
@@ -210,43 +151,13 @@ class Forecast:
             self._outlooks.update(zip(missing, outlooks, strict=True))
         return [self._outlooks[layout] for layout in layouts]
 
-    def predict_with_terms(
-        self, term_sets: Sequence[TermWeights], other_slowdowns: Mapping[tuple[str, str], float]
-    ) -> Floats:
-        """Return today's `Outlook.slowdown` with each set of the webhook's terms, shape (n_sets, n_orders).
-
-        The webhook moves no running pod, so the pods of the first step are placed without terms.
-        The `other_slowdowns`, by victim and culprit, apply on top of the curves whenever the two share a node.
-        """
-        pairs = [self._index_pair(*names, slowdown) for names, slowdown in other_slowdowns.items()]
-        layouts = [self._today] * len(term_sets)
-        sample = self._sample_nodes(layouts)
-        terms = _Terms(term_sets, self._load.workloads, self._cluster.view.nodes, sample.node[0])
-        rng = np.random.default_rng(0)
-        slowdowns = []
-        for _ in range(_ORDERS):
-            events = self._replace_lasting_pods(self._order_events(rng), rng)
-            outlooks = self._judge(sample, *self._place(layouts, sample, events, rng, terms), pairs)
-            slowdowns.append([outlook.slowdown for outlook in outlooks])
-        return np.array(slowdowns).T
-
-    def _index_pair(self, victim: str, culprit: str, slowdown: float) -> _Pair:
-        load = self._load
-        is_victim = load.workload[self._service_rows] == load.workloads.index(victim)
-        rows = np.concatenate([self._service_rows, self._other_rows])
-        pods = np.concatenate([self._service_pod, self._other_pod])
-        is_culprit = load.workload[rows] == load.workloads.index(culprit)
-        return _Pair(slowdown, np.flatnonzero(is_victim), pods[is_culprit], load.step[rows[is_culprit]])
-
-    def _judge(
-        self, sample: _Sample, placements: Ints, pending: Floats, pairs: Sequence[_Pair] = ()
-    ) -> list[Outlook]:
+    def _judge(self, sample: _Sample, placements: Ints, pending: Floats) -> list[Outlook]:
         """Turn the result of `_place` into the outlook of each layout."""
         capacities = {node.name: node.capacity["cpu"] for node in self._cluster.state.nodes}
         sizes = np.array([capacities[name] for name in self._cluster.view.nodes.names])
         outlooks = []
         for position, cores in enumerate(sizes[sample.node] * sample.scale):
-            draws = [self._read_curves(nodes, cores, pairs) for nodes in placements[position]]
+            draws = [self._read_curves(nodes, cores) for nodes in placements[position]]
             latency, throughput = np.array(draws).swapaxes(0, 1)
             lost_s = self._stride * (latency - self._calm_by_workload) @ self._has_curve
             mean_latency = latency.mean(0)
@@ -261,18 +172,7 @@ class Forecast:
         starts = first + rng.uniform(0.1, 0.9, count)
         ends = np.maximum(self._last_step, first + 1)
         order = np.argsort(np.concatenate([starts, ends]), kind="stable")
-        is_new = (first > 0).tolist()
-        return [_Event(event % count, event < count, is_new[event % count]) for event in order.tolist()]
-
-    def _replace_lasting_pods(self, events: list[_Event], rng: np.random.Generator) -> list[_Event]:
-        """Restart the services' pods that ran throughout, after the first step. Their next rollout will get terms."""
-        pods = np.unique(self._service_pod)
-        is_lasting = (self._first_step[pods] == 0) & (self._last_step[pods] == self._steps - 1)
-        restarts = []
-        for pod in rng.permutation(pods[is_lasting]).tolist():
-            restarts += [_Event(pod, starts=False), _Event(pod, starts=True, admits=True)]
-        n_initial = np.count_nonzero(self._first_step == 0)
-        return [*events[:n_initial], *restarts, *events[n_initial:]]
+        return [_Event(event % count, event < count) for event in order.tolist()]
 
     def _sample_pods(self, rows: Ints) -> Ints:
         """Keep the rows of every `_stride`-th pod, counting through the workloads."""
@@ -348,7 +248,6 @@ class Forecast:
         sample: _Sample,
         events: Sequence[_Event],
         rng: np.random.Generator,
-        terms: _Terms | None = None,
     ) -> tuple[Ints, Floats]:
         """Return the pods' positions in the sample, shape (n_layouts, n_draws, n_pods), and the shares of Pending."""
         nodes = self._cluster.view.nodes
@@ -366,7 +265,7 @@ class Forecast:
         layout, draw = np.indices(shape[:2])
         placements = np.zeros((len(self._pod_workload), *shape[:2]), np.int64)
         pending = np.zeros(shape[:2])
-        for pod, starts, admits in events:
+        for pod, starts in events:
             code = int(self._pod_workload[pod])
             needs = all_needs[code]
             if starts:
@@ -381,19 +280,12 @@ class Forecast:
                     n_feasible = feasible.sum(axis=-1, keepdims=True)
                     spread_cost = scores.weigh_spread(replicas[code], n_feasible, scores.DEFAULT_SKEWS[HOSTNAME])
                     spread_cost += scores.weigh_spread(in_zone, n_zones, scores.DEFAULT_SKEWS[ZONE])
-                pod_affinity = None
-                if terms and admits:
-                    repulsion = terms.sum_weights(code, replicas)
-                    if is_spread[code]:
-                        repulsion += terms.weigh_spreading(repulsion, feasible, replicas[code], in_zone)
-                    pod_affinity = -repulsion
                 total = scores.score_nodes(
                     feasible,
                     free_shares=list(left[:2] / allocatable[:2]),
                     node_affinity=needs.node_affinity,
                     soft_taints=needs.soft_taints,
                     spread_cost=spread_cost,
-                    pod_affinity=pod_affinity,
                 )
                 placements[pod] = (total + scores.NEAR_TIE * rng.random(shape[1:])).argmax(axis=-1)
             sign = 1 if starts else -1
@@ -401,7 +293,7 @@ class Forecast:
             replicas[code][layout, draw, placements[pod]] += sign
         return placements.transpose(1, 2, 0), pending.mean(axis=1) / len(placements)
 
-    def _read_curves(self, node_of_pod: Ints, node_cores: Floats, pairs: Sequence[_Pair]) -> tuple[Floats, Floats]:
+    def _read_curves(self, node_of_pod: Ints, node_cores: Floats) -> tuple[Floats, Floats]:
         """Return `Outlook.latency` and `Outlook.throughput` for one placement. A cell is one node in one step."""
         load = self._load
         capacity = np.repeat(np.maximum(node_cores, 1e-9), self._steps)
@@ -418,9 +310,6 @@ class Forecast:
 
         by_others = np.minimum(demand, capacity)[service_cell] - self._calm_cores * stretch[service_cell]
         latency = self._calm_latency * predict_latency(self._coefficients, by_others / capacity[service_cell])
-        for pair in pairs:
-            culprit_cell = node_of_pod[pair.culprit_pod] * self._steps + pair.culprit_step
-            latency[pair.victim_rows] *= 1 + pair.slowdown * np.isin(service_cell[pair.victim_rows], culprit_cell)
         # On a full node, the pods that exceed their requests give way.
         excess = np.maximum(other_cores - load.requests[other_workload], 0)
         shortage = np.maximum(demand - capacity, 0)

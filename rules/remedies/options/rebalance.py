@@ -268,13 +268,6 @@ def _sketch_node(name: str, cores: float) -> Node:
     return Node(name, "", "", {HOSTNAME: name}, (), {}, {}, size, size, schedulable=True, ready=True)
 
 
-def build_forecast(state: PlanState, load: ClusterLoad) -> Forecast:
-    """Return the forecast for the present nodes."""
-    nodes = _Nodes(state, load)
-    today, services = _describe_today(state, load, nodes)
-    return Forecast(load, state.cluster.with_nodes(nodes.present), today, services)
-
-
 def _describe_today(state: PlanState, load: ClusterLoad, nodes: _Nodes) -> tuple[Layout, set[str]]:
     """Return the present layout, and the workloads that the forecast treats as services."""
     services = set(load.workloads)
