@@ -19,7 +19,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from featurestore.records.causes import CAUSES, Cause
-from featurestore.records.finding_parts import Acceptance, AcceptedAnnotation, FindingState
+from featurestore.records.finding_parts import Acceptance, AcceptedAnnotation
 from featurestore.records.findings import Dependency, Finding, Findings, Subject
 from featurestore.records.incidents import classify_resource
 from pipeline.workload_names import WorkloadName
@@ -147,10 +147,10 @@ def list_accepted(findings: Findings) -> dict[Subject, date]:
 
 
 def list_news(findings: Findings) -> list[Subject]:
-    """Return what fails ``--fail-on-new``: the noisy neighbours that are not in the baseline, accepted or fixed."""
+    """Return what fails ``--fail-on-new``: the noisy neighbours that are not in the baseline, accepted or solved."""
     accepted = list_accepted(findings)
     felt = [pair for pair in findings.findings if not pair.is_background]
-    pairs = [pair for pair in felt if pair.subject not in accepted and pair.state is not FindingState.FIXED]
+    pairs = [pair for pair in felt if pair.subject not in accepted and not pair.is_solved]
     check = findings.baseline
     return [pair.subject for pair in pairs if check is None or pair.rank in check.new_findings]
 

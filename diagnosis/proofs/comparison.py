@@ -1,8 +1,9 @@
 """The one test of a fix: compare the measured harm before and after a change, while the trigger is present.
 
 The harm is the rise above the windows without the trigger, on the same side of the change. A finding is fixed if at
-most a third of it remains, and surely at most half. Kills, failures, and harm that no window shows must not occur
-again at all. Arrays have one entry for each *step*, which is a time at which the victim has windows.
+most a third of it remains, and surely at most half. The latency must also have fallen towards the usual level before
+the change. Kills, failures, and harm that no window shows must not occur again at all. Arrays have one entry for each
+*step*, which is a time at which the victim has windows.
 """
 
 import math
@@ -191,6 +192,9 @@ class FixTest:
         is_less_busy = self._request_rate[trial.tested].mean() < AT_WORK * (before.request_rate or 0.0)
         if is_less_busy and verdict is not FixVerdict.NOT_FIXED and not _is_above(reliefs[0], _RELAPSE):
             return earlier or replace(proof, reason="The victim's load has been too low for a comparison.")
+        if verdict is not FixVerdict.NOT_FIXED and not was_fixed and _hides_harm(reliefs, verdict):
+            reason = "The victim has been slower than usual since the change, even in calm minutes."
+            return replace(proof, reason=reason, reliefs=reliefs)
         if verdict is FixVerdict.TOO_EARLY:
             reason = "The measurements since the change are too few or too noisy to decide."
         return replace(proof, verdict=verdict, reason=reason, reliefs=reliefs)
@@ -574,6 +578,14 @@ def _is_clear(level: Level) -> bool:
 
 def _is_above(relief: Relief, share: float) -> bool:
     return relief.remaining - relief.margin > share
+
+
+def _hides_harm(reliefs: Sequence[Relief], verdict: FixVerdict) -> bool:
+    """Return whether the relief is only that the usual latency has risen, as from 40 → 62 ms to 65 → 65 ms."""
+    latencies = [each for each in reliefs if each.before.signal is Signal.LATENCY]
+    against_earlier = [Relief(each.before, replace(each.after, usual=each.before.usual)) for each in latencies]
+    allowed = _RELAPSE if verdict is FixVerdict.FIXED else 1 - IMPACT.fix_of_problem
+    return any(_is_above(each, allowed) for each in against_earlier)
 
 
 def _judge(relief: Relief, *, was_fixed: bool) -> FixVerdict:

@@ -115,7 +115,7 @@ def is_advisor(state: PlanState, finding: Finding) -> bool:
     if not culprit or finding.kind is not ResourceKind.COMPUTE:
         return False
     labels = read_mapping(state.next_pod(culprit), "metadata", "labels")
-    return labels.get("app.kubernetes.io/name") == _ADVISOR or _ADVISOR in WorkloadName.parse(culprit).name
+    return labels.get("app.kubernetes.io/name") == _ADVISOR or WorkloadName.parse(culprit).name == _ADVISOR
 
 
 def _advise(state: PlanState, title: str, shares: Mapping[Subject, float], reason: str) -> Option:

@@ -9,17 +9,20 @@ import pytest
 from msgspec.structs import replace
 
 from colocation_advisor.report.problems import outline_problems
+from diagnosis.findings.acceptance import list_news
 from diagnosis.findings.ranking import Evidence, shorten_names
+from diagnosis.findings.status import Case, add_status
 from diagnosis.harm.course import Course
+from diagnosis.harm.impact import Rating
 from diagnosis.problems.grouping import add_problems, list_problems
 from diagnosis.proofs.changes import find_changes, select_changes
 from diagnosis.proofs.selection import FixTests
 from featurestore.loss.traffic import Measurements
 from featurestore.records.finding_parts import Action, ActionKind, FindingState, Harm, Severity
-from featurestore.records.findings import CpuLimit, Dependency, Findings
+from featurestore.records.findings import CpuLimit, Dependency, Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import HOURLY_LOSS
 from featurestore.records.incidents import HarmKind, Incident, IncidentConsumer, IncidentVictim, SharedResource
-from featurestore.records.proofs import ChangeKind, KnownChange
+from featurestore.records.proofs import ChangeKind, FixVerdict, KnownChange, Proof
 from jobs.history.assessment import AssessmentOptions, assess
 from pipeline.records import Period
 from tests.support.assessments import NO_API, list_incident_findings
@@ -64,6 +67,24 @@ def assess_until(minutes: int, web_ms: float, previous: Findings | None = None, 
 def test_a_proof_needs_enough_of_the_load_and_at_most_a_third_of_the_delay(minutes, web_ms, state) -> None:
     [finding] = assess_until(minutes, web_ms).findings
     assert (finding.state, finding.may_alert) == (state, state != "fixed")
+
+
+@pytest.mark.parametrize(("calm_ms", "state"), [(45, "fixed"), (75, "changed"), (105, "active")])
+def test_a_higher_usual_latency_does_not_pass_for_a_fix(calm_ms: float, state: str) -> None:
+    windows = record(40, calm_ms).to_pandas()
+    is_later = (windows["workload"] == WEB) & (windows["time"] >= BEGIN + 20 * MINUTE)
+    windows.loc[is_later, "latency_sum_s"] = 0.6 * calm_ms
+    evidence = Evidence(incidents=[BURST], period=Period(BEGIN, BEGIN + 40 * MINUTE))
+    findings = assess(evidence, pa.Table.from_pandas(windows), AssessmentOptions(read_state=NO_API))
+    assert findings.findings[0].state == state
+
+
+@pytest.mark.parametrize(("kind", "is_new"), [(ChangeKind.SEPARATION, False), (ChangeKind.MOVE, True)])
+def test_a_separation_passes_the_gate_unless_the_next_rollout_can_undo_it(kind: ChangeKind, is_new: bool) -> None:
+    proof = Proof(change=KnownChange(kind=kind, at=BEGIN), verdict=FixVerdict.FIXED, reason="", is_apart=True)
+    pair = NoisyNeighbour(rank=1, victim=WEB, aggressor=HOG, slowdown=1.0, proof=proof)
+    findings = add_status(Findings(), [Case(finding=pair, rating=Rating(0.5, Severity.WARNING))])
+    assert bool(list_news(findings)) is is_new
 
 
 @pytest.mark.parametrize(

@@ -141,7 +141,21 @@ def test_a_harmful_restraint_is_declined_with_its_reason(name: str, objects: lis
 
 @pytest.mark.parametrize(
     ("schedule", "minutes"),
-    [("@hourly", 60), ("5,50 * * * 7", 15), ("0 1,23 * * *", 120), ("@weekly", 1440), ("", 0)],
+    [
+        ("@hourly", 60),
+        ("5,50 * * * 7", 15),
+        ("0 1,23 * * *", 120),
+        ("@weekly", 7 * 1440),
+        ("0 2 * * 0", 7 * 1440),
+        ("0 2 * * MON,thu", 3 * 1440),
+        ("0 1,23 * * 1", 22 * 60),
+        ("0 0 1 * ?", 28 * 1440),
+        ("0 0 1 * 1", 1440),
+        ("*/60 */24 * * *", 1440),
+        ("0 0 30 2 *", 0),
+        ("*/0 * * * *", 0),
+        ("", 0),
+    ],
 )
 def test_the_shortest_interval_of_a_schedule(schedule: str, minutes: int) -> None:
     assert read_interval(schedule) == (60 * minutes or None)
@@ -151,6 +165,12 @@ def test_the_advisor_names_its_own_settings_and_gets_no_node() -> None:
     advisor = "tools/deployment/colocation-advisor"
     [action] = plan_without_restarts(find_hog(culprit=advisor), workload(advisor, ["n1"]))
     assert "settings.schedule.learn" in action.title
+
+
+def test_a_name_that_only_contains_that_of_the_advisor_gets_the_usual_fix() -> None:
+    tenant = "team/deployment/colocation-advisor-load-test"
+    action = plan_without_restarts(find_hog(culprit=tenant), workload(tenant, ["n1"]))[0]
+    assert "settings.schedule" not in action.title
 
 
 def test_the_advisor_gets_no_second_limit() -> None:
