@@ -7,10 +7,10 @@ from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
 from benchmarks.simulation.cluster import Records
+from featurestore.features.exposure import sweep_exposure
 from featurestore.functions.features.concurrency import (
     ClusterActivity,
 )
-from featurestore.functions.features.exposure import sweep_exposure
 from featurestore.functions.regression.victim_fit import fit_victim
 from featurestore.functions.types import EstimatorOptions, VictimDesign, VictimFit
 

@@ -15,9 +15,8 @@ from duckdb import DuckDBPyConnection
 from featurestore.records.hourly_loss import NO_LOSS
 from featurestore.store import queries, training_data
 from featurestore.store.database import Store
+from featurestore.store.profile_history import OF_ACTIVE_MODEL, PROFILES
 from pipeline.records import Period
-
-_OF_ACTIVE_MODEL: Final = "SEMI JOIN (FROM models WHERE active) AS m USING (model, cluster)"
 
 #: The query of each view.
 VIEWS: Final[Mapping[str, str]] = {
@@ -38,22 +37,10 @@ VIEWS: Final[Mapping[str, str]] = {
     "pairs": f"""
         SELECT cluster, victim, aggressor, verdict, reason, slowdown, low, high, probability,
             coalesce(pairs.signal, 'activations') AS signal, added_wait, period_start, period_end
-        FROM pairs {_OF_ACTIVE_MODEL} LEFT JOIN window_pairs USING (model, cluster, victim, aggressor)
+        FROM pairs {OF_ACTIVE_MODEL} LEFT JOIN window_pairs USING (model, cluster, victim, aggressor)
         WHERE node_type = ''
     """,
-    "profiles": f"""
-        WITH functions AS (
-            SELECT *, function AS workload, true AS is_function FROM function_profiles WHERE node_type = ''
-        ), others AS (
-            SELECT *, false AS is_function FROM workload_profiles ANTI JOIN functions USING (model, cluster, workload)
-        )
-        SELECT cluster, workload, is_function, dominant, cpu, memory, network, disk,
-            cpu_cores, memory_bytes, network_bytes_per_s, disk_bytes_per_s,
-            interference_class, class_source, slowdown_caused, slowdown_suffered,
-            noisy_probability, sensitive_probability
-        FROM (FROM functions UNION ALL BY NAME FROM others) AS p {_OF_ACTIVE_MODEL}
-        LEFT JOIN interference_profiles USING (model, cluster, workload)
-    """,
+    "profiles": PROFILES,
     "nodes": """
         WITH latest AS (
             SELECT cluster, name AS node, max("at") AS used_at,

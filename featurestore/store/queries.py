@@ -297,10 +297,19 @@ class Retention:
 _RETENTION_RULES = (
     ("usage", '"at" < ?', "usage"),
     ("activations", 'greatest("start", collected) < ?', "activations"),
-    (
-        "activation_usage",
-        '"start" < ? AND NOT EXISTS (SELECT 1 FROM activations AS a WHERE a.cluster = activation_usage.cluster'
-        ' AND a.activation_id = activation_usage.activation_id AND a."start" = activation_usage."start")',
+    *(
+        (
+            table,
+            f'"start" < ? AND NOT EXISTS (SELECT 1 FROM activations AS a WHERE a.cluster = {table}.cluster'
+            f' AND a.activation_id = {table}.activation_id AND a."start" = {table}."start")',
+            "activations",
+        )
+        for table in ("activation_usage", "superseded_usage")
+    ),
+    (  # The profiles that were valid at the start of the retention period stay.
+        "profile_history",
+        '"time" < (SELECT max("time") FROM profile_history AS h'
+        ' WHERE h.cluster = profile_history.cluster AND h."time" < ?)',
         "activations",
     ),
     ("windows", 'greatest("time", collected) < ?', "usage"),

@@ -18,7 +18,7 @@ from featurestore.registry import models
 from featurestore.registry.models import Model
 from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.snapshot import OUT_OF_TIME, Snapshot
-from featurestore.store import queries, training_data
+from featurestore.store import profile_history, queries, training_data
 from featurestore.store.database import Store
 from featurestore.training import window_training
 from featurestore.training.acceptance import EMPTY, HeldBack, check_new_model, check_newest_model
@@ -89,6 +89,7 @@ class Trainer:
                 self.progress,
                 previous,
                 full=full,
+                clock=self.now,
                 deadline=deadline,
             )
             periods.append(
@@ -148,6 +149,7 @@ class Trainer:
         def commit(con: DuckDBPyConnection) -> None:
             if result.changed:
                 models.save_model(con, model, {**result.tables, **result.details})
+            profile_history.record_profiles(con, self.cluster, self.now())
             queries.record_run(con, job_run)
 
         self.store.write(commit)

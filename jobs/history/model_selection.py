@@ -12,6 +12,7 @@ from featurestore.records.verdicts import PairStatus
 from featurestore.registry import models
 from featurestore.registry.models import Model
 from featurestore.store.database import Store
+from featurestore.store.profile_history import record_profiles
 from jobs.config import Settings
 from jobs.history.findings_update import assess_and_publish
 from pipeline.errors import BadInput
@@ -109,6 +110,7 @@ def select_model(
             raise BadInput(f"--use: cluster {cluster} has no model yet; run colocate learn first")
         model = models.list_models(con, cluster)[0] if unpin else models.find_model(con, cluster, name_or_number)
         models.select_model(con, cluster, model.model, pinned=not unpin)
+        record_profiles(con, cluster, now())
         return model
 
     model = store.write(select)

@@ -5,7 +5,7 @@ import numpy as np
 from benchmarks.placement.replay.scenario import to_csr_by_victim
 from benchmarks.placement.replay.scheduling import Cluster, Measurement
 from featurestore.array_types import Floats, Ints, Mask
-from featurestore.functions.features.exposure import Exposure
+from featurestore.features.exposure import Exposure
 
 
 class LeastLoaded:

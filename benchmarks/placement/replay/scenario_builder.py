@@ -21,7 +21,7 @@ from benchmarks.placement.replay.events import ReplayInput, assign_round_robin
 from benchmarks.placement.replay.scenario import Nodes, Pods, Scenario, estimate_hardware_factors, to_csr_by_victim
 from featurestore.array_types import OPEN_END, Floats, Ints
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros, unique_strings
-from featurestore.functions.features.exposure import Exposure, sweep_exposure
+from featurestore.features.exposure import Exposure, sweep_exposure
 from featurestore.microseconds import HOUR_US
 from featurestore.snapshot import TABLES, Snapshot
 from featurestore.training.engines.base import TrainingResult

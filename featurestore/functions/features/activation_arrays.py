@@ -10,6 +10,7 @@ import pyarrow.compute as pc
 
 from featurestore.array_types import OPEN_END, Floats, Ids, Ints, Mask
 from featurestore.arrow_conversion import factorize, to_codes, to_floats, to_ints, to_mask, to_micros, unique_strings
+from featurestore.features.activations import close_open_ends, find_cold_starts, measure_duration_ms
 from featurestore.functions.attribution.matching import find_most_frequent, list_nodes, read_node_draws
 from featurestore.functions.features.other_pods import OtherPods
 from featurestore.functions.features.saturation import NodeCapacity
@@ -163,9 +164,9 @@ def build_activations(
         node_type=node_type,
         pod=to_codes(attributed["pod"], pod_names),
         start=start,
-        end=_close_open_ends(activations, start, end, horizon),
+        end=close_open_ends(activations, start, end, horizon),
         execution=execution,
-        cold=init_ms > 0,
+        cold=find_cold_starts(activations),
         version=version,
         is_training_row=is_training_row,
         node_draws=node_draws,
@@ -213,9 +214,7 @@ def extend_names(existing: Sequence[str] | pa.Array, names: Iterable[str] | pa.A
 
 def _execution_seconds(activations: pa.Table, start: Ints, end: Ints, init_ms: Floats) -> Floats:
     """Return the recorded duration (or end - start) minus the initialisation. NaN if unknown or negative."""
-    duration = to_floats(activations["duration_ms"])
-    missing = np.flatnonzero(~np.isfinite(duration))
-    duration[missing] = np.where(end[missing] != OPEN_END, (end[missing] - start[missing]) / 1000, np.nan)
+    duration = measure_duration_ms(activations, start, end)
     duration -= init_ms
     duration /= 1000
     duration[duration < 0] = np.nan
@@ -257,12 +256,3 @@ def _node_type_at(node: Ids, time: Ints, specs: pa.Table, nodes: pa.Array, node_
     """Return each node's type at a time, or -1 if the node has no specification."""
     spec = join_as_of(to_codes(specs["node"], nodes), to_micros(specs["valid_from"]), node, time)
     return np.append(to_codes(specs["node_type"], node_types), np.int32(-1))[spec]
-
-
-def _close_open_ends(activations: pa.Table, start: Ints, end: Ints, horizon: int) -> Ints:
-    is_open = end == OPEN_END
-    if not is_open.any():
-        return np.maximum(start, end)
-    timeout = to_ints(activations["timeout_ms"], OPEN_END // 2000) * 1000
-    latest_end = np.minimum(horizon, start + np.minimum(timeout, OPEN_END // 2))
-    return np.maximum(start, np.where(is_open, latest_end, end))

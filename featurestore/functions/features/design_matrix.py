@@ -11,9 +11,9 @@ from scipy import sparse
 
 from featurestore.array_types import Floats, Ids, Ints
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros
+from featurestore.features.exposure import Exposure, from_matrix, sweep_exposure, take_csr_rows, to_matrix
 from featurestore.functions.features.activation_arrays import Activations
 from featurestore.functions.features.concurrency import ClusterActivity
-from featurestore.functions.features.exposure import Exposure, from_matrix, sweep_exposure, take_csr_rows, to_matrix
 from featurestore.functions.features.lineage import Lineage
 from featurestore.functions.features.saturation import measure_saturation
 from featurestore.functions.types import ClusterConcurrency, VictimDesign

@@ -28,7 +28,7 @@ from scipy import sparse, special
 
 from featurestore.array_types import Floats, Ids, Ints, Mask
 from featurestore.arrow_conversion import factorize_rows
-from featurestore.functions.features.exposure import sweep_exposure, to_matrix
+from featurestore.features.exposure import sweep_exposure, to_matrix
 from featurestore.functions.regression.slowdown_model import measure_strength
 from featurestore.numeric.grouping import group_by_code
 from featurestore.numeric.linalg import Cholesky

@@ -24,8 +24,8 @@ from featurestore.arrow_conversion import (
     to_micros,
 )
 from featurestore.co_runner_hashes import MIN_CONCURRENCY, hash_functions
+from featurestore.features.exposure import Exposure
 from featurestore.functions.features.activation_arrays import Activations
-from featurestore.functions.features.exposure import Exposure
 from featurestore.functions.pairs.classify import PairTable
 from featurestore.functions.pooling import FunctionEvidence
 from featurestore.microseconds import HOUR_US

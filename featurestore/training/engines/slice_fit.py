@@ -15,6 +15,7 @@ import pyarrow.compute as pc
 
 from featurestore.array_types import Ints, Mask
 from featurestore.arrow_conversion import factorize_rows, to_mask, to_micros
+from featurestore.features.exposure import Exposure
 from featurestore.functions.attribution.matching import attribute_activations, summarize_attribution
 from featurestore.functions.features.activation_arrays import Activations, build_activations, sort_by_start
 from featurestore.functions.features.design_matrix import (
@@ -24,7 +25,6 @@ from featurestore.functions.features.design_matrix import (
     iter_designs,
     iter_work_designs,
 )
-from featurestore.functions.features.exposure import Exposure
 from featurestore.functions.features.lineage import Lineage, build_lineage
 from featurestore.functions.features.stalls import trim_stalls
 from featurestore.functions.pooling import FunctionEvidence

@@ -6,7 +6,7 @@ import pytest
 from benchmarks.placement.replay import events as replay
 from benchmarks.placement.replay.baselines import find_naive_pairs
 from benchmarks.placement.replay.events import ReplayInput, assign_round_robin
-from featurestore.functions.features.exposure import sweep_exposure
+from featurestore.features.exposure import sweep_exposure
 
 pytestmark = pytest.mark.slow
 

@@ -6,9 +6,9 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+from featurestore.features.exposure import to_matrix
 from featurestore.functions.features import design_matrix
 from featurestore.functions.features.concurrency import build_integrals
-from featurestore.functions.features.exposure import to_matrix
 from featurestore.functions.regression.victim_fit import fit_victim
 from featurestore.training.engines.base import TrainingData, TrainingOptions
 from featurestore.training.engines.slice_fit import prepare_data

@@ -6,8 +6,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+from featurestore.features.exposure import to_matrix
 from featurestore.functions.features.design_matrix import compute_work_exposure, iter_work_designs
-from featurestore.functions.features.exposure import to_matrix
 from featurestore.functions.features.lineage import build_lineage
 from tests.support.activation_arrays import make_activations
 

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from featurestore.array_types import OPEN_END
-from featurestore.functions.features.exposure import Exposure, sweep_exposure
+from featurestore.features.exposure import Exposure, sweep_exposure
 
 SECOND = 1_000_000
 A, B = 0, 1
