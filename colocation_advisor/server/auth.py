@@ -31,11 +31,10 @@ SESSION_COOKIE: Final = "colocate_session"
 GRANTED_NAMESPACE: Final = "granted_namespace"
 USER: Final = "user_name"
 NAMESPACE_PAGES: Final = ("overview", "problem", "workloads", "workload", "pair", "nodes", "node")
-_FORMER_PAGES: Final = ("findings", "incidents", "finding", "incident", "action")
 #: All that a RoleBinding grants. These routes read their data through `colocation_advisor.server.selection`.
 NAMESPACE_PATHS: Final = frozenset(
     ["/v1/findings", "/v1/workloads", "/v1/functions", "/v1/interference"]
-    + [f"/v1/pages/{page}" for page in NAMESPACE_PAGES + _FORMER_PAGES]
+    + [f"/v1/pages/{page}" for page in NAMESPACE_PAGES]
 )
 
 _REJECTIONS: Final = {

@@ -2,7 +2,16 @@
 
 from pathlib import Path
 
-from tools.docgen import commands, http_api, metrics, monitoring_setups, region_transitions, settings, thresholds
+from tools.docgen import (
+    commands,
+    http_api,
+    metrics,
+    monitoring_setups,
+    names,
+    region_transitions,
+    settings,
+    thresholds,
+)
 
 DIRECTORY = Path(__file__).resolve().parents[2] / "docs" / "reference"
 #: Function that renders each page, by file name.
@@ -19,3 +28,4 @@ PAGES = {
 if __name__ == "__main__":
     for name, render in PAGES.items():
         (DIRECTORY / name).write_text(render(), encoding="utf-8")
+    names.update_record()

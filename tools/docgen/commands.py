@@ -43,10 +43,9 @@ Global options go before the command name, and `--config` may also follow it:
 
 Results go to standard output. Warnings and progress go to standard error.
 
-The output of `-o json` is stable. Fields may be added, but they are renamed, moved or removed only in a new major
-version. A list is an array with one object per row, and has the same fields as `-o csv`. Unknown and non-finite
-values are null, times are RFC 3339 in UTC, and ratios are fractions: a slowdown of 0.25 appears in a table as
-`+25 %`.
+The output of `-o json` can gain fields. A list is an array with one object per row, and has the same fields as
+`-o csv`. Unknown and non-finite values are null, times are RFC 3339 in UTC, and ratios are fractions: a slowdown of
+0.25 appears in a table as `+25 %`.
 
 | Exit code | Meaning |
 |---|---|

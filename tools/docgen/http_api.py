@@ -65,12 +65,17 @@ def markdown() -> str:
     parts = [_INTRODUCTION, '\n## Examples\n\nIf a token is configured, add `-H "Authorization: Bearer $TOKEN"`.\n']
     parts += [f"\n{description}:\n\n    {command.format(_BASE_URL)}\n" for description, command in EXAMPLES]
     parts.append("\n## Routes\n")
-    for path, operations in asyncio.run(_fetch_openapi())["paths"].items():
+    for path, operations in read_openapi()["paths"].items():
         for method, operation in operations.items():
             public = " *Public.*" if operation.get("security") == [] else ""
             parts.append(f"\n### {method.upper()} {path}\n\n{operation['summary']}.{public}\n\n")
             parts += [f"- {note}\n" for note in _describe(operation)]
     return "".join(parts)
+
+
+def read_openapi() -> Any:
+    """Return the OpenAPI document of a server with the default settings."""
+    return asyncio.run(_fetch_openapi())
 
 
 async def _fetch_openapi() -> Any:

@@ -53,10 +53,14 @@ def families() -> Iterator[Metric]:
     yield from pipeline_health.replica_metrics(WriterStatus(), 0.0)
 
 
+def operator_families() -> list[Metric]:
+    """Return the metric families of a stream job's operator."""
+    return [*metrics.region_gauges({}), *metrics.operator_counters(dict.fromkeys(metrics.COUNTERS, 0))]
+
+
 def markdown() -> str:
     """Return the metrics reference as Markdown."""
-    operator = [*metrics.region_gauges({}), *metrics.operator_counters(dict.fromkeys(metrics.COUNTERS, 0))]
-    return "".join([_INTRODUCTION, *_table(families()), _OPERATOR_SECTION, *_table(operator)])
+    return "".join([_INTRODUCTION, *_table(families()), _OPERATOR_SECTION, *_table(operator_families())])
 
 
 def name(family: Metric) -> str:

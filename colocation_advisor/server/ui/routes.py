@@ -48,9 +48,6 @@ PAGES: Final[Mapping[str, Callable[[Context], Content]]] = {
     "decision": placement.render_decision,
     "requirements": requirements.render_requirements,
     "health": health.render_health,
-    # Earlier versions sent links to these pages.
-    **dict.fromkeys(("findings", "incidents"), overview.render_overview),
-    **dict.fromkeys(("finding", "incident", "action"), problem.render_problem_page),
 }
 _PARAMETERS: Final = {
     "cluster": "The default is the cluster that the webhook serves or, for the overview, that with the worst problem",

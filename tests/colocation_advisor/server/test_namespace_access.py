@@ -224,17 +224,11 @@ def test_a_mistyped_namespace_is_pointed_out(client: httpx.Client) -> None:
 
 
 @pytest.mark.slow
-def test_the_links_of_earlier_versions_lead_to_the_problem(client: httpx.Client) -> None:
+def test_the_id_of_a_finding_incident_or_action_opens_its_problem(client: httpx.Client) -> None:
     report = client.get("/v1/findings").json()
     problem = next(each for each in report["problems"] if each["incidents"])
-    for path in (
-        f"finding?name={problem['findings'][0]}",
-        f"incident?name={problem['incidents'][0]}",
-        f"action?name={report['plan'][problem['action']]['id']}",
-        "incidents?search=n1",
-        "findings",
-    ):
-        assert problem["title"] in client.get(f"/v1/pages/{path}").text, path
+    for name in (problem["findings"][0], problem["incidents"][0], report["plan"][problem["action"]]["id"]):
+        assert problem["title"] in client.get(f"/v1/pages/problem?name={name}").text, name
 
 
 @pytest.mark.slow
