@@ -3,8 +3,6 @@
 Tables fit the terminal, and never split a name. In a file or a pipe, only ``COLUMNS`` limits their width.
 """
 
-import csv
-import io
 import os
 import re
 import shutil
@@ -20,6 +18,7 @@ import msgspec
 
 from jobs.runtime.json_conversion import escape_unprintable, to_jsonable
 from jobs.runtime.text_wrapping import share_width
+from pipeline.csv_output import format_csv
 from pipeline.formats import format_minute, format_slowdown
 
 #: Table headers for the fields whose published names are not self-explanatory.
@@ -75,12 +74,9 @@ def render_rows(
     rows = [{column: to_jsonable(record.get(column)) for column in columns} for record in records]
     if output is not Format.csv:
         return render_document(rows, output)
-    text = io.StringIO()
-    writer = csv.writer(text, lineterminator="\n")
-    writer.writerow(columns)
-    writer.writerows([_csv_field(row[column]) for column in columns] for row in rows)
-    # Programs get the exact values, but a terminal must not interpret escape sequences in untrusted names.
-    return _CONTROL_CHARACTERS.sub(_escape_character, text.getvalue()) if sys.stdout.isatty() else text.getvalue()
+    text = format_csv(columns, ([row[column] for column in columns] for row in rows))
+    # A terminal must not interpret escape sequences in untrusted names.
+    return _CONTROL_CHARACTERS.sub(_escape_character, text) if sys.stdout.isatty() else text
 
 
 def render_table(
@@ -219,9 +215,3 @@ def _format_cell(column: str, value: object) -> str:
 
 def _escape_character(match: re.Match[str]) -> str:
     return f"\\u{ord(match[0]):04x}"
-
-
-def _csv_field(value: object) -> object:
-    if isinstance(value, bool):
-        return str(value).lower()
-    return "" if value is None else value

@@ -1,7 +1,5 @@
 """Routes that list snapshot tables (functions, workloads, interference, nodes, regions) as paged JSON or CSV."""
 
-import csv
-import io
 import math
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
@@ -30,6 +28,7 @@ from jobs.config.cluster_names import require_known_cluster
 from jobs.runtime.filter_validation import parse_count
 from jobs.runtime.litestar_setup import HttpRequest, read_query, with_query
 from jobs.runtime.status_files import with_latest_regions
+from pipeline.csv_output import format_csv
 
 DEFAULT_LIMIT = 1000
 MAX_LIMIT = 100_000
@@ -128,7 +127,8 @@ def table_response(table: pa.Table, snapshot_version: str, query: Mapping[str, s
     limit, offset = parse_paging(query)
     rows = json_rows(table.slice(offset, limit))
     if query.get("format") == "csv":
-        return Response(_format_csv(table.column_names, rows), media_type="text/csv")
+        cells = (map(_format_time, row.values()) for row in rows)
+        return Response(format_csv(table.column_names, cells), media_type="text/csv")
     return Response(Page(snapshot_version, table.num_rows, rows))
 
 
@@ -142,17 +142,5 @@ def json_rows(table: pa.Table) -> list[dict[str, Any]]:
     return rows
 
 
-def _format_csv(columns: list[str], rows: list[dict[str, Any]]) -> str:
-    output = io.StringIO()
-    writer = csv.writer(output, lineterminator="\n")
-    writer.writerow(columns)
-    writer.writerows([_format_cell(row[column]) for column in columns] for row in rows)
-    return output.getvalue()
-
-
-def _format_cell(value: Any) -> Any:
-    if value is None:
-        return ""
-    if isinstance(value, bool):
-        return str(value).lower()
+def _format_time(value: Any) -> Any:
     return value.isoformat().replace("+00:00", "Z") if hasattr(value, "isoformat") else value
