@@ -1,13 +1,14 @@
 """Finds Prometheus among a cluster's Services, and connects to it through the API server's service proxy.
 
-Any tenant can create a Service named ``prometheus``. One outside the monitoring namespaces is therefore used only if
-there is no other candidate.
+Any tenant can create a Service named ``prometheus``. One outside the monitoring namespaces is therefore only named,
+and never queried.
 """
 
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -131,15 +132,18 @@ def discover_prometheus(
     order = [*trusted, *MONITORING_NAMESPACES]
     usual = [candidate for candidate in everywhere if candidate.namespace in order]
     usual.sort(key=lambda candidate: (order.index(candidate.namespace), candidate.name != _OPENSHIFT_QUERIER))
-    if not usual and len({candidate.namespace for candidate in everywhere}) > 1:
+    if not usual:
+        names = join_names([each.name for each in everywhere], 5)
+        namespaces = {each.namespace for each in everywhere}
+        namespace = namespaces.pop() if len(namespaces) == 1 else "NAMESPACE"
         raise BadInput(
-            f"several Services could be Prometheus ({join_names([each.name for each in everywhere], 5)}); name the"
-            f" right one's namespace with --monitoring-namespace, or {advice}"
+            f"no monitoring namespace has a Prometheus, and any tenant could have created {names}; if that is your"
+            f" server, add --monitoring-namespace {namespace}, or {advice}"
         )
     answering: list[Candidate] = []
     failures: list[str] = []
     connect = _proxy_connector(kubernetes, headers, ca_file, ignore_warnings)
-    for candidate in (usual or everywhere)[:_MAX_CANDIDATES]:
+    for candidate in usual[:_MAX_CANDIDATES]:
         try:
             with closing(connect(candidate, 1)) as client:
                 has_usage = any(client.instant(f"count({metric})", at) for metric in CPU_METRICS)
@@ -157,9 +161,11 @@ def discover_prometheus(
         )
     chosen = answering[0]
     others = [candidate.name for candidate in everywhere if candidate.namespace != chosen.namespace]
-    doubt = f"not from {join_names(others, 3)}" if others else "which is not in a usual monitoring namespace"
-    note = f"The history was read from the Service {chosen.name}, {doubt}. Choose another with --prometheus URL."
-    return connect(chosen, MAX_ATTEMPTS), chosen.name, [note] if others or not usual else []
+    note = (
+        f"The history was read from the Service {chosen.name}, not from {join_names(others, 3)}. Choose another with"
+        " --prometheus URL."
+    )
+    return connect(chosen, MAX_ATTEMPTS), chosen.name, [note] if others else []
 
 
 def _find_route(list_objects: ListObjects, service: str) -> str:
@@ -177,33 +183,18 @@ def _proxy_connector(
     kubernetes: KubernetesClient, headers: dict[str, str], ca_file: Path | None, ignore_warnings: Sequence[str]
 ) -> Callable[[Candidate, int], PrometheusClient]:
     """Return a function that connects to a Service with the credentials of the kubeconfig."""
-    configuration = kubernetes.configuration
-
-    def read_token() -> str:
-        # This call renews a token that has expired.
-        values = [setting["value"] for setting in configuration.auth_settings().values()]
-        return str(values[0]).strip().rpartition(" ")[2] if values else ""
+    login = kubernetes.login
 
     def connect(candidate: Candidate, attempts: int) -> PrometheusClient:
+        create = partial(PrometheusClient, headers=headers, ignore_warnings=ignore_warnings, attempts=attempts)
         # OpenShift's querier needs the user's token, which the service proxy removes.
         if candidate.name == _OPENSHIFT_QUERIER and (host := _find_route(kubernetes.list, candidate.name)):
-            return PrometheusClient(
-                f"https://{host}",
-                token=read_token,
-                ca_file=ca_file,
-                headers=headers,
-                ignore_warnings=ignore_warnings,
-                attempts=attempts,
-            )
-        return PrometheusClient(
-            configuration.host.rstrip("/") + candidate.proxy_path,
-            token=read_token,
-            ca_file=Path(configuration.ssl_ca_cert) if configuration.ssl_ca_cert else None,
-            client_certificate=(configuration.cert_file, configuration.key_file) if configuration.cert_file else None,
-            insecure=not configuration.verify_ssl,
-            headers=headers,
-            ignore_warnings=ignore_warnings,
-            attempts=attempts,
-        )
+            if login.impersonation:
+                raise BadInput(
+                    f"{candidate.name} ignores the impersonation (as) in your kubeconfig; use another context,"
+                    f" or pass --prometheus https://{host} and --token-file"
+                )
+            return create(f"https://{host}", token=kubernetes.read_token, ca_file=ca_file, proxy=login.proxy_url)
+        return create(login.host + candidate.proxy_path, forward=kubernetes.forward)
 
     return connect

@@ -176,7 +176,8 @@ def _name_record(options: ScanOptions) -> str:
     settings = replace(options, days=0, since=None, until=None, namespaces=(), workload=None)
     settings = replace(settings, cache_directory=None, cached=False, processes=False)
     digest = hashlib.sha256(repr((digest_code(packages=PACKAGES), settings, parse_headers(options))).encode())
-    for path in filter(None, [*list_login_files(options.kubeconfig), options.token_file, options.cert_file]):
+    login_files = list_login_files(options.kubeconfig, options.context)
+    for path in filter(None, [*login_files, options.token_file, options.cert_file]):
         digest.update(os.fsencode(path))
         with suppress(OSError):  # A scan needs no kubeconfig.
             digest.update(path.read_bytes() if path.is_file() else b"")

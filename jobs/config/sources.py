@@ -15,7 +15,7 @@ class KubernetesSettings(SettingsGroup):
     """Connection to a Kubernetes API server, and the labels to read from its objects."""
 
     kubeconfig: File | None = Field(
-        None, description="kubeconfig file; default: KUBECONFIG, else in-cluster, else ~/.kube/config"
+        None, description="kubeconfig file; default: KUBECONFIG, else ~/.kube/config, else in-cluster"
     )
     context: str | None = Field(None, description="kubeconfig context to use")
     timeout: Duration = Field(timedelta(seconds=30), description="timeout of one request")

@@ -1,12 +1,60 @@
-"""Helpers shared by the HTTP clients: URL validation and redaction, header parsing and TLS error diagnosis."""
+"""Helpers shared by the HTTP clients: URLs, headers, the limits of a response, and TLS."""
 
+import io
 import re
+import ssl
+import time
+from collections.abc import Iterable
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from typing import Final, NamedTuple
 from urllib.parse import SplitResult, urlsplit, urlunsplit
 
-from pipeline.errors import BadInput
+from urllib3.util import create_urllib3_context
+
+from pipeline.errors import BadInput, PermanentError, TemporaryError
+
+#: The largest response of a data source, after decompression.
+MAX_RESPONSE_BYTES = 256 << 20
+
+
+def read_body(chunks: Iterable[bytes], deadline: float, source: str, where: str) -> bytes:
+    """Read a whole response before a value of `time.monotonic`. `where` is its address, without credentials.
+
+    Raises:
+        SourceError: With the reason ``timeout``, or ``too_large`` after `MAX_RESPONSE_BYTES`.
+    """
+    with io.BytesIO() as body:  # A traceback would otherwise keep the bytes of a rejected response.
+        for chunk in chunks:
+            body.write(chunk)
+            if body.tell() > MAX_RESPONSE_BYTES:
+                problem = f"the response is larger than the limit of {MAX_RESPONSE_BYTES >> 20} MiB"
+                raise PermanentError(source, "too_large", f"{where}: {problem}; check the address, or request less")
+            if time.monotonic() > deadline:
+                raise TemporaryError(source, "timeout", f"{where}: timed out while reading the response")
+        return body.getvalue()
+
+
+def create_tls_context(
+    ca_file: str | None, cert_file: str | None = None, key_file: str | None = None
+) -> ssl.SSLContext:
+    """Create a context that verifies servers as kubectl does, with the system's authorities if there is no `ca_file`.
+
+    Since Python 3.13, the default context rejects certificates without key identifiers, which the authorities of
+    older clusters lack. Like Go, this one also accepts an intermediate authority in `ca_file`.
+
+    Raises:
+        OSError: If a file cannot be loaded.
+    """
+    context = create_urllib3_context()
+    context.verify_flags = (context.verify_flags | ssl.VERIFY_X509_PARTIAL_CHAIN) & ~ssl.VERIFY_X509_STRICT
+    if ca_file:
+        context.load_verify_locations(ca_file)
+    else:
+        context.load_default_certs()
+    if cert_file:
+        context.load_cert_chain(cert_file, key_file or None)
+    return context
 
 
 def parse_base_url(field: str, url: str) -> SplitResult:

@@ -1,16 +1,16 @@
 """Kubernetes API client for listing, reading, watching and writing objects as raw JSON.
 
-The official client provides credentials and transport (TLS, proxies and connection pooling). Responses are decoded
-with msgspec instead of the official models, which are slow and fail for a whole list if one object is malformed
-(kubernetes-client/python#895).
+The official client provides the credentials. Responses are decoded with msgspec instead of the official models, which
+are slow and fail for a whole list if one object is malformed (kubernetes-client/python#895).
 """
 
 import re
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
+from functools import partial
 from http.client import IncompleteRead
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -18,12 +18,11 @@ from urllib.parse import urlencode, urlsplit
 
 import msgspec
 import urllib3
-from kubernetes.client import ApiClient
 from urllib3 import exceptions as transport
 
 from pipeline.clients.failures import Response, connection_error, not_json_error, redact, status_error
-from pipeline.clients.http_helpers import find_certificate_problem, is_header_safe, parse_http_date
-from pipeline.clients.kubeconfig import load_configuration
+from pipeline.clients.http_helpers import find_certificate_problem, is_header_safe, parse_http_date, read_body
+from pipeline.clients.kubeconfig import Login, load_configuration
 from pipeline.errors import JSON_ERRORS, BadInput, PermanentError, SourceError, TemporaryError
 from pipeline.records import Listing
 from pipeline.retry import MAX_ATTEMPTS, retry_request
@@ -36,6 +35,11 @@ _WATCH_GRACE_S = 10.0
 
 #: Maximum number of bytes to read from an error response.
 _MAX_ERROR_BYTES = 1 << 18
+#: The API server stores no object of more than 3 MiB.
+MAX_EVENT_BYTES = 16 << 20
+#: The most pages of one list, and their size together. Kubernetes supports 150,000 pods, which are 300 pages.
+MAX_LIST_PAGES = 10_000
+MAX_LIST_BYTES = 4 << 30
 
 #: A response that comes within the first number of levels of the recursion limit is cut off at the second.
 _SPARE_DEPTH = 500
@@ -103,6 +107,9 @@ class HttpWatchStream:
                 for line in lines:
                     if line.strip():
                         yield self._parse_event(line)
+                if len(rest) > MAX_EVENT_BYTES:
+                    problem = f"a watch event is larger than the limit of {MAX_EVENT_BYTES >> 20} MiB"
+                    raise TemporaryError(SOURCE, "too_large", f"{self._target}: {problem}")
         except (transport.HTTPError, OSError, ValueError) as error:
             # After `close`, the transport may raise any of these errors.
             if not self._closed:
@@ -147,14 +154,19 @@ _PAGE_DECODER = msgspec.json.Decoder(_Page)
 
 
 class _Request(NamedTuple):
-    """The HTTP method of a request and its optional body."""
+    """A request. `path` may include a query."""
 
     method: str
+    path: str
     body: bytes | None = None
-    content_type: str = ""
+    headers: Mapping[str, str] = {}
 
 
-_GET = _Request("GET")
+class _Session(NamedTuple):
+    """A login and its connections, which are replaced together."""
+
+    login: Login
+    pool: urllib3.PoolManager
 
 
 class KubernetesClient:
@@ -195,21 +207,42 @@ class KubernetesClient:
     @property
     def host(self) -> str:
         """The server's address, without credentials."""
-        parts = urlsplit(str(self._api.configuration.host))
+        parts = urlsplit(self.login.host)
         return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}"
 
     @property
-    def configuration(self) -> Any:
-        """The official client's configuration, which holds the address, the TLS files and the credentials."""
-        return self._api.configuration
+    def login(self) -> Login:
+        """The settings of the connection, with the credentials."""
+        return self._session.login
 
     def get(self, path: str, **parameters: str) -> bytes:
         """Send a GET request and return the response body."""
-        return self._retry_if_asked(self._read, path, parameters)
+        return self._retry_if_asked(self._read, _Request("GET", _add_query(path, parameters)))
+
+    def forward(
+        self, path: str, headers: Mapping[str, str], timeout_s: float
+    ) -> tuple[urllib3.BaseHTTPResponse, dict[str, str]]:
+        """Send another client's GET request, such as a query through the service proxy.
+
+        `path` is all of the URL after the host, including the prefix that gateways such as Rancher add.
+
+        Returns:
+            The unread response, whatever its status, and the headers that authenticated the request.
+
+        Raises:
+            SourceError: If there is no response.
+        """
+        request = _Request("GET", path.removeprefix(urlsplit(self.login.host).path), headers=headers)
+        return self._exchange(request, timeout_s)
+
+    def read_token(self) -> str:
+        """Return the current bearer token, or "" if the login has none. Raises `SourceError`."""
+        scheme, _, token = self._credential_headers(self.login, "").get("authorization", "").partition(" ")
+        return token if scheme.lower() == "bearer" else ""
 
     def server_time(self) -> datetime | None:
         """Return the server's clock time in whole seconds, or None if it sends no ``Date`` header."""
-        response = self._retry_if_asked(self._open, "/version", {}, read_timeout=self._timeout)
+        response = self._retry_if_asked(self._open, _Request("GET", "/version"), self._timeout)
         response.close()  # the body may never end
         return parse_http_date(response.headers.get("Date"))
 
@@ -227,7 +260,8 @@ class KubernetesClient:
             SourceError: If the server rejects the request, with a reason such as ``status_409``. After any other
                 `TemporaryError`, it is unknown whether the write was applied.
         """
-        return self._retry_if_asked(self._read, path, parameters, _Request(method, body, content_type))
+        headers = {} if body is None else {"Content-Type": content_type}
+        return self._retry_if_asked(self._read, _Request(method, _add_query(path, parameters), body, headers))
 
     def list(self, path: str, *, label_selector: str = "", field_selector: str = "") -> Listing:
         """List all objects under an API path, following pagination.
@@ -268,15 +302,15 @@ class KubernetesClient:
             "resourceVersion": resource_version,
             "timeoutSeconds": str(max(1, int(seconds))),
         }
-        return HttpWatchStream(
-            self._open(path, parameters, read_timeout=seconds + _WATCH_GRACE_S), self._describe(path)
-        )
+        response = self._open(_Request("GET", _add_query(path, parameters)), seconds + _WATCH_GRACE_S)
+        return HttpWatchStream(response, self._describe(path))
 
     def _list_pages(self, path: str, selectors: dict[str, str], page: int) -> Listing:
         items: list[msgspec.Raw] = []
         parameters = {**selectors, **({"limit": str(page)} if page else {})}
-        while True:
-            body = self._retry(self._read, path, parameters)
+        size = 0
+        for _ in range(MAX_LIST_PAGES):
+            body = self._retry(self._read, _Request("GET", _add_query(path, parameters)))
             try:
                 decoded = _PAGE_DECODER.decode(body)
             except JSON_ERRORS:
@@ -285,7 +319,12 @@ class KubernetesClient:
             meta = decoded.metadata or _PageMeta()
             if not meta.next:
                 return Listing(tuple(items), meta.resource_version or "")
+            size += len(body)
+            if size > MAX_LIST_BYTES or meta.next == parameters.get("continue"):
+                break
             parameters["continue"] = meta.next
+        problem = f"the list does not end within {MAX_LIST_PAGES:,} pages and {MAX_LIST_BYTES >> 30} GiB"
+        raise PermanentError(SOURCE, "too_large", f"{self._describe(path)}: {problem}")
 
     def _invalid_list_error(self, path: str, body: bytes) -> SourceError:
         """Build the error for a body that is not a list, such as a proxy's HTML page."""
@@ -295,45 +334,44 @@ class KubernetesClient:
             return not_json_error(SOURCE, self._describe(path), body)
         return PermanentError(SOURCE, "not_a_list", f"{self._describe(path)}: the response is not a list of objects")
 
-    def _read(self, path: str, parameters: dict[str, str], write: _Request | None = None) -> bytes:
+    def _read(self, request: _Request) -> bytes:
         """Read a whole response. The timeout covers the entire body, so slow responses also time out."""
         deadline = time.monotonic() + self._timeout
-        response = self._open(path, parameters, read_timeout=self._timeout, write=write)
-        chunks: list[bytes] = []
+        target = self._describe(request.path)
+        response = self._open(request, self._timeout)
         try:
-            while chunk := response.read1(_CHUNK_BYTES):
-                chunks.append(chunk)
-                if time.monotonic() > deadline:
-                    response.close()
-                    raise TemporaryError(
-                        SOURCE, "timeout", f"{self._describe(path)}: timed out while reading the response"
-                    )
+            body = read_body(iter(partial(response.read1, _CHUNK_BYTES), b""), deadline, SOURCE, target)
         except (transport.HTTPError, OSError) as error:
-            raise transport_error(error, self._describe(path)) from None
+            raise transport_error(error, target) from None
+        except SourceError:
+            response.close()
+            raise
         response.release_conn()
-        return _repair(b"".join(chunks))
+        return _repair(body)
 
-    def _open(
-        self, path: str, parameters: dict[str, str], read_timeout: float, write: _Request | None = None
-    ) -> urllib3.BaseHTTPResponse:
-        """Send a request and return a successful response. Reload the credentials once after HTTP 401."""
-        for may_retry in (True, False):
-            api = self._api
-            credentials = self._credential_headers(api, path)
-            response = self._send(api, credentials, path, parameters, read_timeout, write or _GET)
-            if response.status == 401 and may_retry:
-                response.close()
-                self._login(instead_of=api)
-                continue
-            break
-        if response.status == 200 or (write is not None and 200 < response.status < 300):
+    def _open(self, request: _Request, read_timeout: float) -> urllib3.BaseHTTPResponse:
+        """Send a request and return a successful response."""
+        response, credentials = self._exchange(request, read_timeout)
+        if response.status == 200 or (request.method != "GET" and 200 < response.status < 300):
             return response
-        raise self._status_error(response, path, credentials)
+        raise self._status_error(response, request.path, credentials)
 
-    def _credential_headers(self, api: Any, path: str) -> dict[str, str]:
+    def _exchange(self, request: _Request, read_timeout: float) -> tuple[urllib3.BaseHTTPResponse, dict[str, str]]:
+        """Return the response to a request and its credentials. Reload the credentials once after HTTP 401."""
+        for may_retry in (True, False):
+            session = self._session
+            credentials = self._credential_headers(session.login, request.path)
+            response = self._send(session, credentials, request, read_timeout)
+            if response.status != 401 or not may_retry:
+                break
+            response.close()
+            self._login(instead_of=session)
+        return response, credentials
+
+    def _credential_headers(self, login: Login, path: str) -> dict[str, str]:
         """Return the headers that authenticate a request. An expired token is refreshed first."""
         try:
-            settings: dict[str, dict[str, str]] = api.configuration.auth_settings()
+            settings: Mapping[str, Any] = login.auth_settings()
         except BadInput as error:
             raise PermanentError(SOURCE, "credentials", f"{self._describe(path)}: {error}") from None
         except Exception:  # the errors of authentication libraries have many types, and may quote a token
@@ -346,24 +384,16 @@ class KubernetesClient:
         return headers
 
     def _send(
-        self,
-        api: Any,
-        credentials: dict[str, str],
-        path: str,
-        parameters: dict[str, str],
-        read_timeout: float,
-        write: _Request,
+        self, session: _Session, credentials: dict[str, str], request: _Request, read_timeout: float
     ) -> urllib3.BaseHTTPResponse:
-        target = self._describe(path)
-        headers = {"Accept": "application/json", "User-Agent": "colocation-advisor", **credentials}
-        if write.body is not None:
-            headers["Content-Type"] = write.content_type
-        url = f"{api.configuration.host}{path}{'?' + urlencode(parameters) if parameters else ''}"
+        headers = urllib3.HTTPHeaderDict({"Accept": "application/json", "User-Agent": "colocation-advisor"})
+        headers.update({**request.headers, **credentials})
+        headers.extend(session.login.impersonation)
         try:
-            response: urllib3.BaseHTTPResponse = api.rest_client.pool_manager.request(
-                write.method,
-                url,
-                body=write.body,
+            return session.pool.request(
+                request.method,
+                session.login.host + request.path,
+                body=request.body,
                 headers=headers,
                 preload_content=False,
                 redirect=False,
@@ -371,8 +401,7 @@ class KubernetesClient:
                 timeout=urllib3.Timeout(connect=self._timeout, read=read_timeout),
             )
         except (transport.HTTPError, OSError) as error:
-            raise transport_error(error, target) from None
-        return response
+            raise transport_error(error, self._describe(request.path)) from None
 
     def _read_error_body(self, response: urllib3.BaseHTTPResponse) -> bytes:
         """Read as much of an error response as the time and size limits allow."""
@@ -405,15 +434,16 @@ class KubernetesClient:
         return error
 
     def _describe(self, path: str) -> str:
-        return f"Kubernetes API {self.host}{path}"
+        return f"Kubernetes API {self.host}{path.partition('?')[0]}"
 
     def _login(self, instead_of: object = None) -> None:
         """Reload the credentials, unless another thread has already replaced the rejected client `instead_of`."""
         with self._lock:
-            if instead_of is not None and instead_of is not self._api:
+            if instead_of is not None and instead_of is not self._session:
                 return
             try:
-                self._api: Any = ApiClient(load_configuration(self._kubeconfig, self._context))
+                login = load_configuration(self._kubeconfig, self._context)
+                self._session: _Session = _Session(login, login.open_pool())
             except BadInput as error:
                 if instead_of is None:
                     raise
@@ -452,6 +482,10 @@ def _limit_depth(body: bytes) -> bytes:
         elif token[0] in b"]}" and (depth := depth - 1) == _MAX_DEPTH:
             start = token.end()
     return b"null".join((*parts, body[start:]))
+
+
+def _add_query(path: str, parameters: Mapping[str, str]) -> str:
+    return f"{path}?{urlencode(parameters)}" if parameters else path
 
 
 def _selector_parameters(label: str, field: str) -> dict[str, str]:

@@ -19,9 +19,11 @@ import msgspec
 
 from pipeline.clients.failures import Response, connection_error, not_json_error, status_error
 from pipeline.clients.http_helpers import (
+    create_tls_context,
     find_certificate_problem,
     parse_base_url,
     parse_http_date,
+    read_body,
     without_credentials,
 )
 from pipeline.errors import JSON_ERRORS, BadInput, PermanentError, SourceError, TemporaryError
@@ -30,6 +32,8 @@ from pipeline.retry import MAX_ATTEMPTS, retry_request
 SOURCE = "openwhisk"
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+#: By default, a record has at most 1 MB of result and 10 MB of logs, so this many fit into a response.
+_SMALL_PAGE = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,10 +226,17 @@ class OpenWhiskClient:
     def _get(self, parameters: Mapping[str, str | int], *, limited: bool = False) -> bytes:
         """Send a GET request to OpenWhisk's activations API, with retries, and return the response body.
 
-        If `limited` is set, the request includes the page size. After HTTP 400, it is sent again with half the size.
+        If `limited` is set, the request includes the page size. After HTTP 400, or a response that is too large, it
+        is sent again with half the size.
         """
         while True:
-            response = self._retry(self._send, {**parameters, "limit": self._limit} if limited else parameters)
+            try:
+                response = self._retry(self._send, {**parameters, "limit": self._limit} if limited else parameters)
+            except PermanentError as error:
+                if error.reason != "too_large" or not limited or self._limit <= _SMALL_PAGE:
+                    raise
+                self._limit //= 2
+                continue
             if response.status == 200:
                 return response.body
             if response.status in (400, 413) and limited and self._limit > 1:
@@ -265,15 +276,11 @@ class OpenWhiskClient:
     def _read(self, parameters: Mapping[str, str | int]) -> Response:
         """Read a whole response. The timeout covers the entire body, so slow responses also time out."""
         deadline = time.monotonic() + self._timeout
-        chunks: list[bytes] = []
         auth = httpx.BasicAuth(*self._key.value.split(":", 1))
         with self._http.stream("GET", self._path, params=parameters, auth=auth) as stream:
-            for chunk in stream.iter_bytes():
-                chunks.append(chunk)
-                if time.monotonic() > deadline:
-                    raise httpx.ReadTimeout("timed out while reading the response")
+            body = read_body(stream.iter_bytes(), deadline, SOURCE, self._describe())
         self.date = parse_http_date(stream.headers.get("Date"))
-        return Response(stream.status_code, stream.headers, b"".join(chunks))
+        return Response(stream.status_code, stream.headers, body)
 
     def _status_error(self, response: Response) -> SourceError:
         try:
@@ -302,8 +309,8 @@ def _tls_verification(ca_file: Path | None, insecure: bool) -> ssl.SSLContext | 
     if ca_file is None:
         return True
     try:
-        return ssl.create_default_context(cafile=str(ca_file))
-    except (OSError, ssl.SSLError):
+        return create_tls_context(str(ca_file))
+    except OSError:
         raise BadInput(f"openwhisk.ca_file: {ca_file}: cannot load the certificates") from None
 
 

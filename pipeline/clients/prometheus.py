@@ -8,6 +8,7 @@ a partial response is an error, and a range that is too large for the server is 
 import io
 import math
 import re
+import ssl
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -34,8 +35,10 @@ from pipeline.clients.failures import (
     status_error,
 )
 from pipeline.clients.http_helpers import (
+    create_tls_context,
     find_certificate_problem,
     parse_base_url,
+    read_body,
     without_credentials,
 )
 from pipeline.clients.prometheus_auth import CloudAuth, Credentials
@@ -44,6 +47,8 @@ from pipeline.records import Labels, Rejection, Series
 from pipeline.retry import MAX_ATTEMPTS, retry_request
 
 T = TypeVar("T")
+#: Sends a GET request for a path with headers and a timeout. See `KubernetesClient.forward`.
+Forward = Callable[[str, Mapping[str, str], float], tuple[urllib3.BaseHTTPResponse, dict[str, str]]]
 
 SOURCE = "prometheus"
 
@@ -103,28 +108,47 @@ class _Rules(msgspec.Struct):
     groups: list[_RuleGroup] | None
 
 
-class _DeadlineAdapter(requests.adapters.HTTPAdapter):
-    """Applies the timeout to the entire response, so that slow responses also time out."""
+class _Adapter(requests.adapters.HTTPAdapter):
+    """Limits the time and the size of the entire response. See `PrometheusClient` for `proxy` and `forward`."""
+
+    def __init__(self, url: str, context: ssl.SSLContext | None, proxy: str, forward: Forward | None) -> None:
+        super().__init__(max_retries=urllib3.Retry(total=0, read=False, redirect=False))
+        self._url = url
+        self._context = context
+        self._proxy = proxy
+        self._forward = forward
+
+    def build_connection_pool_key_attributes(self, *args: Any, **kwargs: Any) -> Any:
+        host, tls = super().build_connection_pool_key_attributes(*args, **kwargs)
+        return host, tls if self._context is None else {"ssl_context": self._context}
+
+    def cert_verify(self, *args: Any, **kwargs: Any) -> None:
+        if self._context is None:  # The library would add its own authorities to the context.
+            super().cert_verify(*args, **kwargs)  # type: ignore[no-untyped-call]
 
     def send(self, request: requests.PreparedRequest, *args: Any, **kwargs: Any) -> requests.Response:
-        limit = kwargs["timeout"]
-        deadline = time.monotonic() + limit
-        kwargs["stream"] = True
-        response = super().send(request, *args, **kwargs)
-        body = io.BytesIO()
+        deadline = time.monotonic() + kwargs["timeout"]
+        if self._forward is None:
+            kwargs["stream"] = True
+            kwargs["proxies"] = {"all": self._proxy} if self._proxy else kwargs["proxies"]
+            response = super().send(request, *args, **kwargs)
+        else:
+            headers = {name: str(value) for name, value in request.headers.items()}
+            raw, credentials = self._forward(request.path_url, headers, kwargs["timeout"])
+            request.headers.update(credentials)  # Errors are redacted with the request's headers.
+            response = self.build_response(request, raw)
+        chunks = iter(partial(response.raw.read1, _CHUNK_BYTES, decode_content=True), b"")
         try:
-            while chunk := response.raw.read1(_CHUNK_BYTES, decode_content=True):
-                body.write(chunk)
-                if time.monotonic() > deadline:
-                    response.close()
-                    raise requests.exceptions.ReadTimeout(request=request)
+            body = read_body(chunks, deadline, SOURCE, self._url)
         except urllib3.exceptions.ReadTimeoutError:
             raise requests.exceptions.ReadTimeout(request=request) from None
         except urllib3.exceptions.HTTPError:
             raise requests.exceptions.ChunkedEncodingError(request=request) from None
+        except SourceError:
+            response.close()
+            raise
         response.raw.release_conn()
-        body.seek(0)
-        response.raw = body
+        response.raw = io.BytesIO(body)
         return response
 
 
@@ -145,6 +169,8 @@ class PrometheusClient:
         ca_file: CA certificates for verifying the server.
         client_certificate: Paths of a client certificate and its key, which may be the same file.
         insecure: Skip certificate verification.
+        proxy: URL of a proxy, instead of the one in the environment.
+        forward: Sends the requests over another client's connections, with its TLS settings and credentials.
         headers: Additional request headers.
         replica_labels: Labels that distinguish replicas of the same series.
         timeout: Timeout of each request.
@@ -169,6 +195,8 @@ class PrometheusClient:
         ca_file: Path | None = None,
         client_certificate: tuple[str, str] | None = None,
         insecure: bool = False,
+        proxy: str = "",
+        forward: Forward | None = None,
         headers: Mapping[str, str] | None = None,
         replica_labels: Sequence[str] = ("replica", "prometheus_replica", "__replica__"),
         timeout: timedelta = timedelta(seconds=60),
@@ -187,6 +215,13 @@ class PrometheusClient:
                 password = password_file.read_text(encoding="utf-8").rstrip("\r\n")
             except (OSError, UnicodeDecodeError):
                 raise BadInput(f"{password_file}: cannot read the password") from None
+        context = None
+        if ca_file is not None and not insecure and parts.scheme == "https":
+            try:
+                context = create_tls_context(str(ca_file), *(client_certificate or ()))
+            except OSError:
+                files = ", ".join(dict.fromkeys([str(ca_file), *(client_certificate or ())]))
+                raise BadInput(f"{files}: cannot load the certificates; they must be in PEM format") from None
         self.url = without_credentials(parts)
         self._replica_labels = tuple(replica_labels)
         self._rejections: list[Rejection] = []
@@ -202,7 +237,7 @@ class PrometheusClient:
         self._turn = threading.Condition()
         self._queries_in_flight = 0
         session = requests.Session()
-        session.verify = str(ca_file) if ca_file is not None and not insecure else not insecure
+        session.verify = not insecure
         session.cert = client_certificate
         session.auth = self._credentials
         session.hooks["response"] = [self._check_response]
@@ -215,7 +250,7 @@ class PrometheusClient:
             timeout=math.ceil(timeout.total_seconds()),
         )
         self._get = partial(session.get, headers=dict(headers or {}), timeout=timeout.total_seconds())
-        session.mount(self.url, _DeadlineAdapter(max_retries=urllib3.Retry(total=0, read=False, redirect=False)))
+        session.mount(self.url, _Adapter(self.url, context, proxy, forward))
 
     def __call__(self, promql: str, since: datetime, until: datetime, step: timedelta) -> list[Series]:
         """Evaluate a query at every multiple of `step` in [since, until].

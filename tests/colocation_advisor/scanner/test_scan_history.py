@@ -168,6 +168,9 @@ def test_a_tenants_service_does_not_become_the_data_source(cluster: Cluster, opt
     services[:-1] = [_object("platform", "prometheus", {"ports": [{"port": 9090}]})]
     with pytest.raises(BadInput, match="--monitoring-namespace"):
         read_history(replace(options, url=None))
+    del services[0]
+    with pytest.raises(BadInput, match=r"aaa/prometheus.*--monitoring-namespace aaa"):
+        read_history(replace(options, url=None))
     assert not any("/aaa/" in request.path for request in cluster.requests)
 
 
