@@ -1,6 +1,7 @@
 """Render the Kustomize manifests from the Helm chart: ``make manifests``.
 
-They are the chart with its default values. ``kustomization.yaml`` is written by hand.
+They are the chart with its default values. ``kubectl delete -k`` deletes all that a directory renders, so the objects
+that Helm keeps are in the directory ``persistent``. Both ``kustomization.yaml`` are written by hand.
 """
 
 import subprocess
@@ -52,7 +53,8 @@ def render_files(helm: str) -> dict[Path, str]:
     rendered = [strip_helm_fields(item) for item in yaml.safe_load_all(output) if item]
     objects = {
         "settings.yaml": [item for item in rendered if item["kind"] == "ConfigMap"],
-        "manifests.yaml": [item for item in rendered if item["kind"] != "ConfigMap"],
+        "persistent/claim.yaml": [item for item in rendered if item["kind"] == "PersistentVolumeClaim"],
+        "manifests.yaml": [item for item in rendered if item["kind"] not in ("ConfigMap", "PersistentVolumeClaim")],
     }
     files = {
         DEPLOY / "kustomize" / name: _HEADER + yaml.dump_all(items, Dumper=_Dumper, sort_keys=False, width=118)

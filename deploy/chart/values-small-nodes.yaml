@@ -1,4 +1,4 @@
-# CPU limits for nodes with one or two cores, where a training or a start would otherwise starve pods without a CPU request.
+# CPU limits for nodes with one core, where the start of the advisor's pods would otherwise starve pods without a CPU request.
 # Even if all pods start on one node, they use less than one core together. Training and starts take longer.
 resources:
   limits: {cpu: 400m}

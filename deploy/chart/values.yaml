@@ -72,12 +72,15 @@ persistence:
 replicaCount: 2
 
 # Resources of the writer, which collects and trains, and of the CronJobs. docs/explanation/scale.md helps with sizing.
-# On nodes with one or two cores, add the CPU limits of values-small-nodes.yaml.
+# The CPU limit leaves half a core to pods without a CPU request, which would otherwise stall during a training.
+# It does not apply if you request more. On nodes with one core, also add values-small-nodes.yaml.
 resources:
-  requests: {cpu: 250m, memory: 768Mi}
-  limits: {memory: 4Gi}
+  requests: {cpu: 100m, memory: 768Mi}
+  limits: {cpu: 500m, memory: 4Gi}
 
 webhook:
+  # The port of the replicas. A private GKE cluster needs 10250, or a firewall rule for this port.
+  port: 8443
   # Avoid a CPU limit here, because throttling delays the creation of pods.
   resources:
     requests: {cpu: 100m, memory: 256Mi}
@@ -99,7 +102,7 @@ podLabels: {}
 priorityClassName: ""
 nodeSelector: {}
 tolerations: []
-# By default, the pods prefer nodes that run no OpenWhisk actions.
+# By default, the pods prefer nodes that are no OpenWhisk invokers, and that ran no action at the time of the installation.
 affinity: {}
 extraEnv: []
 podSecurityContext:

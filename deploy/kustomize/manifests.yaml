@@ -113,21 +113,6 @@ metadata:
     app.kubernetes.io/name: colocation-advisor
 automountServiceAccountToken: false
 ---
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata:
-  name: colocation-advisor
-  namespace: colocation-system
-  labels:
-    app.kubernetes.io/name: colocation-advisor
-    app.kubernetes.io/component: writer
-spec:
-  accessModes:
-  - ReadWriteOnce
-  resources:
-    requests:
-      storage: 20Gi
----
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -682,6 +667,8 @@ spec:
           value: /etc/colocate/tokens/replica
         - name: COLOCATE_REPLICA__CA_FILE
           value: /etc/colocate/tls/ca.crt
+        - name: COLOCATE_SERVE__PORT
+          value: '8443'
         - name: COLOCATE_CONFIG
           value: /etc/colocate/settings/colocate.toml
         envFrom:
@@ -847,9 +834,10 @@ spec:
             optional: true
         resources:
           limits:
+            cpu: 500m
             memory: 4Gi
           requests:
-            cpu: 250m
+            cpu: 100m
             memory: 768Mi
         volumeMounts:
         - name: history
@@ -903,6 +891,8 @@ metadata:
   labels:
     app.kubernetes.io/name: colocation-advisor
     app.kubernetes.io/component: webhook
+  annotations:
+    admissions.enforcer/disabled: 'true'
 webhooks:
 - name: pods.colocation.internal
   admissionReviewVersions:
@@ -938,6 +928,10 @@ webhooks:
       - colocation-system
     - key: colocation.internal/ignore
       operator: DoesNotExist
+    - key: kubernetes.azure.com/managedby
+      operator: NotIn
+      values:
+      - aks
   objectSelector:
     matchExpressions:
     - key: app.kubernetes.io/name

@@ -35,6 +35,9 @@ data:
     [disks]
       collect = false
 
+    [schedule]
+      job_limit = "20m"
+
     [serve]
       kubernetes_auth = true
       open_admission = true

@@ -10,11 +10,10 @@ import pytest
 
 from tests.support.cluster import Cluster
 from tests.support.installed import PATHS
-from tests.support.renderers import DEPLOY, find_program, render_chart, render_kustomize
+from tests.support.renderers import DEPLOY, KUSTOMIZATIONS, find_program, render_chart, render_kustomize
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
-KUSTOMIZATION = str(DEPLOY / "kustomize")
 SYSTEM = "colocation-system"
 EVERYTHING = (
     *("schedule=cron", "features.disks=true", "features.diskReservations=true"),
@@ -87,24 +86,60 @@ def namespace(cluster: Cluster) -> Iterator[str]:
 def system(cluster: Cluster) -> Iterator[str]:
     """The namespace of the Kustomize manifests. It is deleted afterwards."""
     yield SYSTEM
-    _run(cluster, "kubectl", "delete", "-k", KUSTOMIZATION, "--ignore-not-found", "--wait=false")
+    for path in reversed(KUSTOMIZATIONS):
+        _run(cluster, "kubectl", "delete", "-k", path, "--ignore-not-found", "--wait=false")
     _finalize(cluster, SYSTEM)
 
 
-def test_kubectl_apply_is_idempotent_and_delete_removes_everything(cluster: Cluster, system: str) -> None:
+def test_kubectl_apply_is_idempotent_and_delete_keeps_the_data(cluster: Cluster, system: str) -> None:
+    def apply() -> list[str]:
+        return [
+            line for path in KUSTOMIZATIONS for line in _run(cluster, "kubectl", "apply", "-k", path).splitlines()
+        ]
+
     documents = render_kustomize()
-    first = _run(cluster, "kubectl", "apply", "-k", KUSTOMIZATION).splitlines()
-    assert len(first) == len(documents)
+    assert len(apply()) == len(documents)
     assert all(_existing(cluster, documents, system).values())
-    again = _run(cluster, "kubectl", "apply", "-k", KUSTOMIZATION).splitlines()
+    again = apply()
     assert len(again) == len(documents)
     assert [line for line in again if line.endswith(" created")] == []
 
+    persistent, workloads = KUSTOMIZATIONS
+    _run(cluster, "kubectl", "delete", "-k", workloads, "--wait=false")
+    kept = {kind for (kind, _), exists in _existing(cluster, documents, system).items() if exists}
+    assert kept == {"Namespace", "PersistentVolumeClaim", "CustomResourceDefinition"}
+
     # Without controllers, waiting for the claim and the namespace would hang.
-    _run(cluster, "kubectl", "delete", "-k", KUSTOMIZATION, "--wait=false")
+    _run(cluster, "kubectl", "delete", "-k", persistent, "--wait=false")
     _finalize(cluster, system)
     # The server removes a CRD once its objects are gone.
     wait_until(lambda: not any(_existing(cluster, documents, system).values()))
+
+
+def test_helm_avoids_the_nodes_that_ran_actions_at_the_installation(cluster: Cluster, namespace: str) -> None:
+    def list_avoided_nodes(command: str) -> list[list[str]]:
+        values = ("--set", f"openwhisk.invokerNamespace={namespace}")
+        _run(cluster, "helm", command, "advisor", str(DEPLOY / "chart"), "-n", namespace, *values)
+        path = "{.items[*].spec.template.spec.affinity.nodeAffinity.*[1].preference.matchExpressions[0].values}"
+        output = _run(cluster, "kubectl", "get", "sts,deploy", "-n", namespace, "-o", f"jsonpath={path}")
+        return [json.loads(nodes) for nodes in output.split()]
+
+    def create_pod(node: str, labels: dict[str, str]) -> None:
+        spec = {"nodeName": node, "containers": [{"name": "main", "image": "main"}]}
+        pod = {"metadata": {"name": f"on-{node}", "labels": labels}, "spec": spec}
+        cluster.create(f"/api/v1/namespaces/{namespace}/pods", pod)
+
+    cluster.call("POST", PATHS["Namespace"], {"metadata": {"name": namespace}})
+    cluster.call("POST", f"/api/v1/namespaces/{namespace}/serviceaccounts", {"metadata": {"name": "default"}})
+    create_pod("a", {"openwhisk/action": "resize"})
+    create_pod("b", {"name": "controller"})
+    create_pod("c", {"user-action-pod": "true"})
+    try:
+        assert list_avoided_nodes("install") == 3 * [["a", "c"]]
+        create_pod("d", {"openwhisk/action": "resize"})
+        assert list_avoided_nodes("upgrade") == 3 * [["a", "c"]]
+    finally:
+        _run(cluster, "helm", "uninstall", "advisor", "-n", namespace)
 
 
 def test_helm_uninstall_removes_everything_except_crds_and_the_history(cluster: Cluster, namespace: str) -> None:

@@ -175,6 +175,35 @@ def test_the_values_for_small_nodes_leave_part_of_one_core() -> None:
     assert millicores < 1000
 
 
+@pytest.mark.parametrize("values", [{}, {"mode": "scan"}, {"schedule": "cron"}])
+@pytest.mark.parametrize(
+    ("cpu", "limit"),
+    [
+        ({}, "500m"),
+        ({"requests": {"cpu": 0.5}}, "500m"),
+        ({"requests": {"cpu": "600m"}}, None),
+        ({"requests": {"cpu": 2}}, None),
+        ({"requests": {"cpu": 2}, "limits": {"cpu": 3}}, 3),
+    ],
+)
+def test_training_gets_half_a_core_unless_more_is_requested(
+    values: dict[str, str], cpu: dict[str, Any], limit: object
+) -> None:
+    by_component = pods(render(**values, resources=cpu))
+    trainers = by_component.keys() & {"writer", "jobs", "scan"}
+    limits = {by_component[name]["spec"]["containers"][0]["resources"]["limits"].get("cpu") for name in trainers}
+    assert limits == {limit}
+
+
+def test_the_webhook_can_use_the_port_that_gke_admits() -> None:
+    objects = render(webhook={"port": 10250})
+    [container] = pods(objects)["webhook"]["spec"]["containers"]
+    assert container["ports"] == [{"name": "https", "containerPort": 10250}]
+    assert {"name": "COLOCATE_SERVE__PORT", "value": "10250"} in container["env"]
+    policies = [item["spec"] for item in objects if item["kind"] == "NetworkPolicy"]
+    assert [rule["ports"][0]["port"] for spec in policies for rule in spec.get("ingress", ())] == [8443, 10250]
+
+
 def test_an_existing_claim_replaces_the_charts_own() -> None:
     [claim] = [item for item in render(persistence={"storageClass": "fast"}) if item["kind"].endswith("Claim")]
     assert claim["spec"]["storageClassName"] == "fast"

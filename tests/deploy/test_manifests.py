@@ -242,7 +242,8 @@ def test_an_unavailable_webhook_does_not_block_pods() -> None:
 
 def test_namespaces_are_excluded_by_name_by_label_and_in_the_settings() -> None:
     hook = WEBHOOK
-    by_name, by_label = hook["namespaceSelector"]["matchExpressions"]
+    by_name, by_label, of_aks = hook["namespaceSelector"]["matchExpressions"]
+    assert of_aks == {"key": "kubernetes.azure.com/managedby", "operator": "NotIn", "values": ["aks"]}
     assert {"kube-system", "colocation-system"} <= set(by_name["values"])
     assert by_label == {"key": "colocation.internal/ignore", "operator": "DoesNotExist"}
     assert hook["objectSelector"]["matchExpressions"][1] == by_label

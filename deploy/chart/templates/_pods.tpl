@@ -56,11 +56,27 @@ securityContext:
 {{- end }}
 {{- end }}
 
-{{/* The port and the probes of a server, which may take three minutes to start. */}}
+{{/* The port of the webhook replicas. Values that are reused from an older release lack it. */}}
+{{- define "advisor.webhookPort" -}}
+{{ .Values.webhook.port | default 8443 | int }}
+{{- end }}
+
+{{/* The value `resources` as JSON. The default CPU limit is left out if the request is higher, which would be invalid. */}}
+{{- define "advisor.writerResources" -}}
+{{- $resources := deepCopy (.Values.resources | default dict) }}
+{{- $request := toString (($resources.requests).cpu | default 0) }}
+{{- $millicores := mulf (trimSuffix "m" $request) (hasSuffix "m" $request | ternary 1 1000) }}
+{{- if and (eq (toString ($resources.limits).cpu) "500m") (gt $millicores 500.0) }}
+{{- $_ := unset $resources.limits "cpu" }}
+{{- end }}
+{{- toJson $resources }}
+{{- end }}
+
+{{/* The port and the probes of a server, which may take three minutes to start. Takes the port. */}}
 {{- define "advisor.server" -}}
 args: [serve]
 ports:
-  - {name: https, containerPort: 8443}
+  - {name: https, containerPort: {{ . }}}
 startupProbe:
   httpGet: {path: /healthz, port: https, scheme: HTTPS}
   timeoutSeconds: 5
@@ -163,7 +179,29 @@ volumes:
   {{- include "advisor.writerVolumes" $root | nindent 2 }}
 {{- end }}
 
-{{/* Action pods request no CPU, so the advisor would outweigh them. OpenWhisk's chart selects their nodes by this label. */}}
+{{/*
+The nodes that ran OpenWhisk's actions at the time of the installation, separated by commas. The StatefulSet keeps the list,
+so that an upgrade does not restart the pods only because the actions have moved.
+*/}}
+{{- define "advisor.functionNodes" -}}
+{{- $writer := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "advisor.fullname" .) }}
+{{- if $writer }}
+{{- dig "metadata" "annotations" "colocation.internal/function-nodes" "" $writer }}
+{{- else }}
+{{- $nodes := list }}
+{{- range (lookup "v1" "Pod" (.Values.openwhisk.invokerNamespace | default "openwhisk") "").items }}
+{{- if or (dig "labels" "openwhisk/action" "" .metadata) (dig "labels" "user-action-pod" "" .metadata) }}
+{{- $nodes = append $nodes .spec.nodeName }}
+{{- end }}
+{{- end }}
+{{- $nodes | compact | uniq | sortAlpha | join "," }}
+{{- end }}
+{{- end }}
+
+{{/*
+Action pods request no CPU, so the advisor would outweigh them. OpenWhisk's chart selects their nodes by the label.
+Pod anti-affinity would work in both directions, and so push all new actions off the advisor's nodes.
+*/}}
 {{- define "advisor.defaultNodeAffinity" -}}
 nodeAffinity:
   preferredDuringSchedulingIgnoredDuringExecution:
@@ -171,6 +209,12 @@ nodeAffinity:
       preference:
         matchExpressions:
           - {key: openwhisk-role, operator: NotIn, values: [invoker]}
+    {{- with include "advisor.functionNodes" . }}
+    - weight: 50
+      preference:
+        matchExpressions:
+          - {key: kubernetes.io/hostname, operator: NotIn, values: {{ splitList "," . | toJson }}}
+    {{- end }}
 {{- end }}
 
 {{- define "advisor.affinity" -}}

@@ -10,6 +10,8 @@ store:
   path: /var/lib/colocate/colocation.duckdb
 advice:
   mode: {{ .Values.mode }}
+schedule:
+  job_limit: 20m  # Twice the default, because the writer gets half a core.
 serve:
   tls_cert: /etc/colocate/tls/tls.crt
   tls_key: /etc/colocate/tls/tls.key

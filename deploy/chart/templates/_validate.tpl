@@ -65,7 +65,7 @@
 {{- end }}
 {{- end }}
 {{- if ne (dig "serve" "port" 8443 $settings | int) 8443 }}
-{{- $errors = append $errors "settings.serve.port cannot be changed, because the probes and Services use port 8443" }}
+{{- $errors = append $errors "settings.serve.port cannot be changed, because the probes and Services use port 8443; webhook.port sets the port of the replicas" }}
 {{- end }}
 {{- end }}
 {{- if $errors }}

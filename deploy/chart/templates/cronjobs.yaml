@@ -25,12 +25,12 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 0
-      activeDeadlineSeconds: 600
+      activeDeadlineSeconds: 1200
       template:
         metadata:
           {{- include "advisor.podMetadata" (list $ "jobs") | nindent 10 }}
         spec:
-          {{- include "advisor.commandPodSpec" (list $ "jobs" $.Values.resources .args) | nindent 10 }}
+          {{- include "advisor.commandPodSpec" (list $ "jobs" (include "advisor.writerResources" $ | fromJson) .args) | nindent 10 }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -47,7 +47,7 @@ spec:
       containers:
         - name: webhook
           {{- include "advisor.container" . | nindent 10 }}
-          {{- include "advisor.server" . | nindent 10 }}
+          {{- include "advisor.server" (include "advisor.webhookPort" .) | nindent 10 }}
           env:
             - name: COLOCATE_REPLICA__WRITER
               value: https://{{ $name }}.{{ .Release.Namespace }}.svc:443
@@ -55,6 +55,8 @@ spec:
               value: /etc/colocate/tokens/replica
             - name: COLOCATE_REPLICA__CA_FILE
               value: /etc/colocate/tls/ca.crt
+            - name: COLOCATE_SERVE__PORT
+              value: {{ include "advisor.webhookPort" . | quote }}
             {{- include "advisor.env" . | nindent 12 }}
           envFrom:
             - configMapRef: {name: {{ $name }}-disks, optional: true}

@@ -70,7 +70,7 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 1
-      activeDeadlineSeconds: 7200
+      activeDeadlineSeconds: 14400
       template:
         metadata:
           {{- include "advisor.podMetadata" (list $ "scan") | nindent 10 }}
@@ -85,7 +85,7 @@ spec:
               {{- include "advisor.container" . | nindent 14 }}
               args: {{ concat $args .Values.scan.args | toJson }}
               env: {{ .Values.extraEnv | default list | toJson }}
-              resources: {{ toJson .Values.resources }}
+              resources: {{ include "advisor.writerResources" . }}
               volumeMounts:
                 - {name: scratch, mountPath: /tmp}
                 {{- if $claim }}

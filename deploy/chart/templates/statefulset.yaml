@@ -6,6 +6,10 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   {{- include "advisor.metadata" (list $ $name "writer") | nindent 2 }}
+  {{- with include "advisor.functionNodes" . }}
+  annotations:
+    colocation.internal/function-nodes: {{ quote . }}
+  {{- end }}
 spec:
   serviceName: {{ $name }}
   replicas: 1
@@ -26,13 +30,12 @@ spec:
       containers:
         - name: writer
           {{- include "advisor.container" . | nindent 10 }}
-          {{- include "advisor.server" . | nindent 10 }}
+          {{- include "advisor.server" 8443 | nindent 10 }}
           env:
             {{- include "advisor.env" . | nindent 12 }}
           envFrom:
             {{- include "advisor.writerEnvFrom" . | trim | nindent 12 }}
-          resources:
-            {{- toYaml .Values.resources | nindent 12 }}
+          resources: {{ include "advisor.writerResources" . }}
           volumeMounts:
             {{- include "advisor.writerVolumeMounts" . | nindent 12 }}
             {{- include "advisor.serverVolumeMounts" . | nindent 12 }}

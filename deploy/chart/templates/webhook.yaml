@@ -6,10 +6,12 @@ kind: MutatingWebhookConfiguration
 metadata:
   {{- include "advisor.clusterMetadata" (list $ $name) | nindent 2 }}
     app.kubernetes.io/component: webhook
-  {{- if eq .Values.certificates "certManager" }}
   annotations:
+    {{- /* AKS would otherwise rewrite the namespaceSelector, and the next server-side apply would conflict with it. */}}
+    admissions.enforcer/disabled: "true"
+    {{- if eq .Values.certificates "certManager" }}
     cert-manager.io/inject-ca-from: {{ .Release.Namespace }}/{{ $name }}
-  {{- end }}
+    {{- end }}
 webhooks:
   - name: pods.colocation.internal
     admissionReviewVersions: [v1]
@@ -41,6 +43,7 @@ webhooks:
           operator: NotIn
           values: {{ include "advisor.excludedNamespaces" . }}
         - {key: colocation.internal/ignore, operator: DoesNotExist}
+        - {key: kubernetes.azure.com/managedby, operator: NotIn, values: [aks]}
     objectSelector:
       matchExpressions:
         - {key: app.kubernetes.io/name, operator: NotIn, values: [{{ .Chart.Name }}]}
