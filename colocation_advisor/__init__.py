@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from colocation_advisor import datasets
     from colocation_advisor._analysis import ScanOptions, analyze, scan
     from colocation_advisor._estimators import FunctionInterferenceModel, NoisyNeighbourModel
+    from colocation_advisor._feature_store import FeatureStore
     from colocation_advisor._recommend import recommend
     from colocation_advisor._result import Result
     from featurestore.records.causes import Cause
@@ -27,6 +28,7 @@ __all__ = [
     "Cause",
     "Change",
     "ColocationError",
+    "FeatureStore",
     "FunctionInterferenceModel",
     "NoisyNeighbourModel",
     "Reason",
@@ -47,6 +49,7 @@ _MODULE_BY_NAME = {
     "Cause": "featurestore.records.finding_parts",
     "Change": "featurestore.records.finding_parts",
     "ColocationError": "pipeline.errors",
+    "FeatureStore": "colocation_advisor._feature_store",
     "FunctionInterferenceModel": "colocation_advisor._estimators",
     "NoisyNeighbourModel": "colocation_advisor._estimators",
     "Reason": "featurestore.records.verdicts",

@@ -9,14 +9,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
-import numpy as np
-import numpy.typing as npt
-import pyarrow as pa
 
 from pipeline.errors import SourceError
+
+if TYPE_CHECKING:  # Commands that only read results start without these libraries.
+    import numpy as np
+    import numpy.typing as npt
+    import pyarrow as pa
 
 Labels = Mapping[str, str]
 
@@ -197,8 +199,8 @@ class Series:
     """
 
     labels: Labels
-    times: npt.NDArray[np.float64]
-    values: npt.NDArray[np.float64]
+    times: "npt.NDArray[np.float64]"
+    values: "npt.NDArray[np.float64]"
 
 
 @dataclass(frozen=True, slots=True)
@@ -269,7 +271,7 @@ class Batch:
     """
 
     table: str
-    rows: pa.Table | None = None
+    rows: "pa.Table | None" = None
     files: tuple[Path, ...] = ()
     rejected: tuple[Rejection, ...] = ()
     watermark: datetime | None = None

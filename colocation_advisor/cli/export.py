@@ -1,14 +1,22 @@
 """The commands ``export`` and ``sql``, which open the stored history to other programs and to analysts."""
 
+import sys
+import tempfile
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from colocation_advisor.cli.common import Clusters, Output, progress_bar, read_settings, report, require_posix
 from colocation_advisor.cli.output import Format, render_rows
+from pipeline.csv_output import format_csv
 from pipeline.errors import BadInput
 from pipeline.times import parse_time
+
+if TYPE_CHECKING:
+    from duckdb import DuckDBPyRelation
+
+    from pipeline.records import Period
 
 _export = typer.Typer(help="Export the stored history.", no_args_is_help=True)
 
@@ -20,6 +28,17 @@ _Since = Annotated[
     str | None,
     typer.Option("--since", metavar="TIME", help="omit older rows of the views with a time: RFC 3339, or 24h"),
 ]
+_Until = Annotated[str | None, typer.Option("--until", metavar="TIME", help="omit their rows from this time on")]
+
+
+def _parse_span(since: str | None, until: str | None) -> "Period":
+    from featurestore.store.time_ranges import ALL_TIME
+    from pipeline.records import Period
+
+    span = Period(parse_time("--since", since) or ALL_TIME.since, parse_time("--until", until) or ALL_TIME.until)
+    if span.until <= span.since:
+        raise BadInput("--until: must be later than --since")
+    return span
 
 
 def _parse_directory(text: str) -> str:
@@ -51,7 +70,7 @@ def parquet(
     ] = None,
     output: Output = Format.table,
 ) -> None:
-    """Export the training tables as Parquet.
+    """Export the training tables and the features as Parquet.
 
     The files are partitioned by cluster, day and node. Each day is written atomically and replaces any earlier
     export. In an object store, only each file is written atomically.
@@ -88,6 +107,7 @@ def duckdb(
     context: typer.Context,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="DuckDB file to create or replace")],
     since: _Since = None,
+    until: _Until = None,
     output: Output = Format.table,
 ) -> None:
     """Copy the views for analysts to a DuckDB file.
@@ -99,7 +119,7 @@ def duckdb(
     from jobs.history.sql_access import export_duckdb
 
     settings = read_settings(context)
-    counts = export_duckdb(Store(settings.store.path, settings.store.deadline), file, parse_time("--since", since))
+    counts = export_duckdb(Store(settings.store.path, settings.store.deadline), file, _parse_span(since, until))
     rows = [{"view": name, "rows": count} for name, count in counts.items()]
     typer.echo(render_rows(DUCKDB_COLUMNS, rows, output), nl=False)
 
@@ -108,20 +128,44 @@ def sql(
     context: typer.Context,
     query: Annotated[str, typer.Argument(metavar="QUERY", help="a query in DuckDB's SQL")],
     since: _Since = None,
+    until: _Until = None,
     output: Output = Format.table,
 ) -> None:
-    """Query the results and the history with SQL.
+    """Query the results, the history and the features with SQL.
 
-    The views are findings, incidents, hourly_loss, pairs, profiles, nodes, regions, windows, calls, activations
-    and decisions. The query runs on a copy of them, so it can neither change the store nor delay a scheduled job.
+    SHOW TABLES lists the views, such as findings, pairs, profiles, windows and activation_features. The query runs on
+    a copy of them, so it can neither change the store nor delay a scheduled job.
     """
     from featurestore.store.database import Store
-    from jobs.history.sql_access import run_query
+    from jobs.history import sql_access
 
     settings = read_settings(context)
-    result = run_query(Store(settings.store.path, settings.store.deadline), query, parse_time("--since", since))
+    store = Store(settings.store.path, settings.store.deadline)
+    with sql_access.open_query(store, query, _parse_span(since, until)) as result:
+        if result is None:
+            typer.echo(render_rows((), (), output), nl=False)
+        elif output is Format.csv and not sys.stdout.isatty() and sql_access.can_write_csv(result):
+            _print_large_csv(result)
+        else:
+            typer.echo(_render_result(result, output), nl=False)
+
+
+def _print_large_csv(result: "DuckDBPyRelation") -> None:
+    """Let DuckDB write the rows. They go through a file, so that a query that fails halfway prints nothing."""
+    from jobs.history.sql_access import write_csv_rows
+
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory, "rows.csv")
+        write_csv_rows(result, path)
+        typer.echo(format_csv(result.columns, ()), nl=False)
+        with path.open("rb") as rows:
+            while chunk := rows.read(1 << 20):
+                typer.echo(chunk, nl=False)
+
+
+def _render_result(result: "DuckDBPyRelation", output: Format) -> str:
     try:
-        text = render_rows(result.column_names, result.to_pylist(), output)
-    except (OverflowError, ValueError, TypeError) as error:  # For example, Python has no infinite timestamp.
+        records = [dict(zip(result.columns, row, strict=True)) for row in result.fetchall()]
+        return render_rows(result.columns, records, output)
+    except (OverflowError, ValueError, TypeError) as error:
         raise BadInput(f"QUERY: a value cannot be shown ({error}); cast its column to VARCHAR") from None
-    typer.echo(text, nl=False)

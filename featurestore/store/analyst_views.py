@@ -3,29 +3,49 @@
 Nobody queries them in the store. They are copied out of it in short transactions, so no query can delay a job.
 """
 
-import re
-from collections.abc import Iterator, Mapping
-from datetime import UTC, datetime
-from functools import partial
-from typing import Final
+from collections.abc import Mapping
+from typing import Final, NamedTuple
 
-import pyarrow as pa
-from duckdb import DuckDBPyConnection
-
-from featurestore.records.hourly_loss import NO_LOSS
-from featurestore.store import queries, training_data
+from featurestore.store import time_ranges
 from featurestore.store.database import Store
 from featurestore.store.profile_history import OF_ACTIVE_MODEL, PROFILES
 from pipeline.records import Period
 
-#: The query of each view.
+ACTIVATION_COLUMNS: Final = """
+    cluster, "start" AS "time", activation_id, a.function, coalesce(a.node, u.node) AS node,
+    coalesce(a.pod, u.pod) AS pod, duration_ms, init_ms, wait_ms, status_code,
+    cpu_seconds, memory_bytes, network_bytes, disk_bytes, if(a.node IS NULL, u.method, 'given') AS node_source,
+    "start", a."end", version, parent_id, composite
+"""
+
+_NODE_METRICS: Final = (
+    "cpu_cores",
+    "memory_bytes",
+    "network_receive_bytes_per_s",
+    "network_transmit_bytes_per_s",
+    "disk_read_bytes_per_s",
+    "disk_write_bytes_per_s",
+    "cpu_pressure",
+    "memory_pressure",
+    "io_pressure",
+)
+
+
+def select_activations(columns: str, inferred: str = "activation_usage") -> str:
+    """Return a query of the activations ``a`` with what the training has `inferred` about each, ``u``."""
+    return f"""
+        SELECT {columns} FROM activations AS a LEFT JOIN {inferred} AS u USING (cluster, activation_id, "start")
+    """
+
+
+#: The query of each view, except those that `feature_views` computes.
 VIEWS: Final[Mapping[str, str]] = {
     "problems": "FROM problems ORDER BY cluster, rank",
     "findings": "FROM findings ORDER BY cluster, rank NULLS LAST, id",
-    "hourly_loss": f"""
+    "hourly_loss": """
         SELECT cluster, hour, cause, victim, aggressor, node, resource,
             request_s, wait_s, errors, kills, evictions, restarts, node_losses
-        FROM hourly_loss WHERE cause NOT IN {tuple(cause.value for cause in NO_LOSS)}
+        FROM hourly_loss WHERE cause NOT IN ('traffic', 'node_load')
     """,
     "incidents": """
         SELECT cluster, id, document ->> 'node' AS node, document ->> 'resource' AS resource, start,
@@ -66,12 +86,21 @@ VIEWS: Final[Mapping[str, str]] = {
         FROM windows
     """,
     "calls": 'SELECT cluster, "time", seconds, caller, callee, address, calls, duration_s, is_confirmed FROM calls',
-    "activations": """
-        SELECT cluster, "start" AS "time", activation_id, a.function, coalesce(a.node, u.node) AS node,
-            coalesce(a.pod, u.pod) AS pod, duration_ms, init_ms, wait_ms, status_code,
-            cpu_seconds, memory_bytes, network_bytes, disk_bytes,
-            if(a.node IS NULL, u.method, 'given') AS node_source
-        FROM activations AS a LEFT JOIN activation_usage AS u USING (cluster, activation_id, "start")
+    "activations": f"""
+        SELECT * REPLACE (coalesce(duration_ms, (epoch_us("end") - epoch_us("start")) / 1000) AS duration_ms)
+        FROM ({select_activations(ACTIVATION_COLUMNS)})
+    """,
+    "node_usage": f"""
+        SELECT cluster, "at" AS "time", name AS node,
+            {", ".join(f"max(value) FILTER (metric = '{name}') AS {name}" for name in _NODE_METRICS)}
+        FROM usage WHERE scope = 'node' GROUP BY cluster, "at", name
+    """,
+    "profile_history": "FROM profile_history",
+    "region_history": """
+        SELECT cluster, ended AS "time", namespace, stream_job, region,
+            if(kind = 'drain', 'checkpoint', kind) AS kind, seq_id, started AS "start",
+            (epoch_us(ended) - epoch_us(started)) / 1000 AS duration_ms
+        FROM region_spans
     """,
     "decisions": """
         SELECT cluster, "at" AS "time", decision, namespace, pod, function AS workload, mode, outcome, satisfiable,
@@ -79,40 +108,49 @@ VIEWS: Final[Mapping[str, str]] = {
         FROM decisions LEFT JOIN decision_outcomes USING (cluster, decision, "at")
     """,
 }
-#: The views that grow with time. Each has the column ``time``, and one row per row of the table of its name.
-_HISTORIES: Final = ("windows", "calls", "activations", "decisions")
-_END_OF_TIME: Final = datetime.max.replace(tzinfo=UTC)
 
 
-def find_views(query: str) -> list[str]:
-    """Return the views whose names occur in a query."""
-    words = set(re.findall(r"\w+", query.lower()))
-    return [name for name in VIEWS if name in words]
+class History(NamedTuple):
+    """The source of a view that grows with time.
+
+    Attributes:
+        table: The table whose number of rows decides how a range is split.
+        time: The table's column that becomes the view's column ``time``.
+        known_from: The time from which a row of the view counts as known, in SQL.
+    """
+
+    table: str
+    time: str
+    known_from: str = '"time"'
 
 
-def create_tables(store: Store, target: DuckDBPyConnection) -> None:
-    """Create an empty table for each view in another database."""
-    for name, query in VIEWS.items():
-        empty = store.read(partial(queries.query_arrow, query=f"FROM ({query}) LIMIT 0"))
-        target.from_arrow(empty).create(name)
+_END_OF_WINDOW: Final = '"time" + to_seconds(seconds)'
+HISTORIES: Final[Mapping[str, History]] = {
+    "windows": History("windows", '"time"', _END_OF_WINDOW),
+    "calls": History("calls", '"time"', _END_OF_WINDOW),
+    "activations": History("activations", '"start"'),
+    "activation_features": History("activations", '"start"'),
+    "activation_overlaps": History("activations", '"start"'),
+    "node_usage": History("usage", '"at"'),
+    "profile_history": History("profile_history", '"time"'),
+    "region_history": History("region_spans", "ended"),
+    "decisions": History("decisions", '"at"'),
+}
+VIEW_NAMES: Final = (*(name for name in VIEWS if name not in HISTORIES), *HISTORIES)
 
 
-def copy_view(store: Store, name: str, target: DuckDBPyConnection, since: datetime | None) -> int:
-    """Fill one table of `create_tables` and return its number of rows. `since` limits the views that have a time."""
-    count = 0
-    for rows in _read_parts(store, name, since):
-        target.from_arrow(rows).insert_into(name)
-        count += rows.num_rows
-    return count
+def list_clusters(store: Store, name: str) -> list[str]:
+    """Return the sorted names of the clusters that have rows in one of the `HISTORIES`."""
+    query = f"SELECT DISTINCT cluster FROM {HISTORIES[name].table} ORDER BY 1"
+    return [cluster for (cluster,) in store.read(lambda con: con.execute(query).fetchall())]
 
 
-def _read_parts(store: Store, name: str, since: datetime | None) -> Iterator[pa.Table]:
-    if name not in _HISTORIES:
-        yield store.read(partial(queries.query_arrow, query=VIEWS[name]))
-        return
-    query = f'FROM ({VIEWS[name]}) WHERE cluster = ? AND "time" >= ? AND "time" < ?'
-    span = Period(since or training_data.EARLIEST_TIME, _END_OF_TIME)
-    clusters = store.read(lambda con: con.execute(f"SELECT DISTINCT cluster FROM {name} ORDER BY 1").fetchall())
-    for (cluster,) in clusters:
-        for part in store.read(partial(training_data.split_period, table=name, cluster=cluster, span=span)):
-            yield store.read(partial(queries.query_arrow, query=query, values=[cluster, part.since, part.until]))
+def list_parts(store: Store, name: str, cluster: str, span: Period) -> list[Period]:
+    """Split a range of one of the `HISTORIES` into ranges for one transaction each."""
+    table, time, _ = HISTORIES[name]
+    return store.read(lambda con: time_ranges.split_table(con, table, time, cluster, span, time_ranges.ROWS_PER_READ))
+
+
+def select_part(name: str) -> str:
+    """Return the query for a part of one of the `HISTORIES`. Its parameters are the cluster and the range."""
+    return f'FROM ({VIEWS[name]}) WHERE cluster = ? AND "time" >= ? AND "time" < ?'

@@ -247,12 +247,13 @@ class Store:
             self.write(work)
             time.sleep(YIELD_DELAY_S)
 
-    def read(self, work: Callable[[DuckDBPyConnection], T]) -> T:
+    def read(self, work: Callable[[DuckDBPyConnection], T], prepared: DuckDBPyConnection | None = None) -> T:
         """Run a function in one read-only transaction, which can overlap with other readers. Raises like `write`.
 
         `work` must return values or Arrow tables, not relations or cursors, because the file is closed afterwards.
+        It can write to another database of the connection `prepared`.
         """
-        return self._transact(self._con, work, read_only=True)
+        return self._transact(prepared or self._con, work, read_only=True)
 
     def verify(self) -> None:
         """Read all stored data to find damage, one table per transaction. Raises like `write`."""

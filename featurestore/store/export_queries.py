@@ -1,14 +1,18 @@
 """Queries for the Parquet export, which reads each table day by day and in slices."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
+from functools import partial
 
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.schemas import EXPORT_TABLES
-from featurestore.store import imported_pods, queries, training_data
+from featurestore.store import imported_pods, queries, training_data, view_reader
+from featurestore.store.analyst_views import HISTORIES
+from featurestore.store.database import Store
+from featurestore.store.time_ranges import ALL_TIME
 from pipeline.records import Period
 
 
@@ -99,24 +103,39 @@ EXPORT_SOURCES: Mapping[str, ExportSource] = {
 }
 
 
-def read_export_rows(con: DuckDBPyConnection, table: str, cluster: str, span: Period) -> pa.Table:
-    """Return the rows of a table in a time window, converted to the export schema."""
-    rows = EXPORT_SOURCES[table].read(con, cluster, span)
-    return rows.select(EXPORT_TABLES[table].names).cast(EXPORT_TABLES[table])
+#: The views for analysts that are exported next to these tables.
+FEATURE_VIEWS = ("activation_features", "activation_overlaps", "node_usage", "profile_history", "region_history")
 
 
-def list_days(con: DuckDBPyConnection, table: str, cluster: str) -> list[date]:
-    """Return the UTC days on which a table has rows, in order. The list is empty for unpartitioned tables."""
-    query = EXPORT_SOURCES[table].time_query
-    if query is None:
-        return []
-    result = con.execute(f"SELECT DISTINCT moment::DATE FROM ({query}) AS t(moment) ORDER BY 1", {"cluster": cluster})
-    return [day for (day,) in result.fetchall()]
+def list_days(store: Store, table: str, cluster: str, since: datetime | None) -> list[date] | list[None]:
+    """Return the UTC days of a table that an export from `since` writes, or [None] if it is not partitioned."""
+    if table in FEATURE_VIEWS:
+        query = f"SELECT {HISTORIES[table].time} FROM {HISTORIES[table].table} WHERE cluster = $cluster"
+    else:
+        source = EXPORT_SOURCES[table]
+        if source.time_query is None:
+            return [None]
+        query = source.time_query
+        since = None if source.always_full else since
+    query = f"SELECT DISTINCT moment::DATE FROM ({query}) AS t(moment) ORDER BY 1"
+    days = store.read(lambda con: con.execute(query, {"cluster": cluster}).fetchall())
+    return [day for (day,) in days if since is None or day >= since.date()]
 
 
-def split_day(con: DuckDBPyConnection, table: str, cluster: str, day: date) -> list[Period]:
-    """Split one UTC day of a table into time ranges that the export can each read in one short transaction."""
-    first = datetime.combine(day, time(), UTC)
-    span = Period(first, datetime.max.replace(tzinfo=UTC) if day == date.max else first + timedelta(days=1))
+def read_day(store: Store, table: str, cluster: str, day: date | None) -> Iterator[pa.Table]:
+    """Yield a table's rows of one UTC day, or all of them, in at least one part. Each takes one short transaction."""
+    span = ALL_TIME
+    if day is not None:
+        first = datetime.combine(day, time(), UTC)
+        span = Period(first, ALL_TIME.until if day == date.max else first + timedelta(days=1))
+    if table in FEATURE_VIEWS:
+        yield from (rows.drop_columns("cluster") for rows in view_reader.read_history(store, table, cluster, span))
+        return
     is_large = table in ("windows", "calls") or table in training_data.LARGE_TABLES
-    return training_data.split_period(con, table, cluster, span) if is_large else [span]
+    for part in store.read(lambda con: training_data.split_period(con, table, cluster, span)) if is_large else [span]:
+        rows = store.read(partial(_read_rows, table=table, cluster=cluster, span=part))
+        yield rows.select(EXPORT_TABLES[table].names).cast(EXPORT_TABLES[table])
+
+
+def _read_rows(con: DuckDBPyConnection, table: str, cluster: str, span: Period) -> pa.Table:
+    return EXPORT_SOURCES[table].read(con, cluster, span)

@@ -8,7 +8,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from itertools import pairwise
 
 import numpy as np
 import pyarrow as pa
@@ -17,28 +16,22 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.array_types import Ints
 from featurestore.arrow_conversion import encode_strings, to_ints
-from featurestore.microseconds import EPOCH
 from featurestore.schemas import OTHER_PODS_MARGIN
 from featurestore.store import activation_pods, imported_pods, queries, regions
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
+from featurestore.store.time_ranges import EARLIEST_TIME as EARLIEST_TIME
+from featurestore.store.time_ranges import ROWS_PER_READ, split_table
 from pipeline.records import Period
 
-#: Approximate number of rows per read transaction.
-ROWS_PER_READ = 250_000
 #: Width of the buckets of a `Histogram`, in microseconds.
 BUCKET_US = 300_000_000
-
-
-#: Older activations are ignored, so that subtracting a period of up to a century cannot overflow `datetime`.
-EARLIEST_TIME = datetime(200, 1, 1, tzinfo=UTC)
 
 _SAMPLES_PER_WINDOW = 4
 _TIME_COLUMNS: Mapping[str, str] = {
     "activations": '"start"',
     "windows": '"time"',
     "calls": '"time"',
-    "decisions": '"at"',
 }
 
 #: Activation columns that training reads.
@@ -234,23 +227,7 @@ def split_period(
     if table == "usage":  # the samples are derived from windows
         table = "windows"
         part = part // _SAMPLES_PER_WINDOW
-    time = _TIME_COLUMNS[table]
-    rows = con.execute(
-        f"""
-        SELECT epoch_us({time}) // 60000000, count(*) FROM {table}
-        WHERE cluster = ? AND {time} >= ? AND {time} < ? GROUP BY 1 ORDER BY 1
-        """,
-        [cluster, span.since, span.until],
-    ).fetchall()
-    cuts = [span.since]
-    seen = 0
-    for minute, count in rows:
-        at = EPOCH + timedelta(minutes=minute)
-        if seen and seen + count > part and at > cuts[-1]:
-            cuts.append(at)
-            seen = 0
-        seen += count
-    return [Period(since, until) for since, until in pairwise([*cuts, span.until])]
+    return split_table(con, table, _TIME_COLUMNS[table], cluster, span, part)
 
 
 def _compact(table: pa.Table) -> pa.Table:

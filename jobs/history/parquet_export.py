@@ -1,4 +1,4 @@
-"""The ``colocate export parquet`` command, which writes the training inputs as partitioned Parquet files.
+"""The ``colocate export parquet`` command, which writes the history and its features as partitioned Parquet files.
 
 Each day of a table is copied into a staging database, sorted, written to a temporary directory and renamed into
 place. An interrupted export therefore never leaves a partial day. Days that are no longer in the store are kept in
@@ -11,8 +11,7 @@ import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from datetime import UTC, date, datetime
-from functools import partial
+from datetime import date, datetime
 from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote, unquote
@@ -28,16 +27,11 @@ from jobs.history.directory_lock import lock_export_directory
 from jobs.history.object_store import ObjectStore
 from pipeline.errors import BadInput
 from pipeline.hive_partitions import format_partition
-from pipeline.records import Period
 
 #: Directories for the partition being written and the partition being replaced. Parquet readers ignore names that
 #: begin with a dot.
 _STAGING_DIRECTORY = ".writing"
 _BACKUP_DIRECTORY = ".before"
-
-
-#: Window for tables that are not partitioned by day.
-_ALL_TIME = (Period(datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC)),)
 
 
 class ExportedPartition(NamedTuple):
@@ -86,8 +80,8 @@ def export_parquet(
             staging_connection(store.spill_directory) as con,
         ):
             for cluster in clusters or stored:
-                for table in EXPORT_TABLES:
-                    for day in _days_to_export(session, table, cluster, since):
+                for table in (*EXPORT_TABLES, *store_export.FEATURE_VIEWS):
+                    for day in store_export.list_days(session, table, cluster, since):
                         written.append(_export_day(session, con, directory, table, cluster, day))
                         on_partition(written[-1])
     except OSError as error:
@@ -119,14 +113,6 @@ def upload_parquet(
         export_parquet(store, Path(directory), clusters=clusters, since=since, on_partition=upload)
 
 
-def _days_to_export(store: Store, table: str, cluster: str, since: datetime | None) -> Sequence[date | None]:
-    source = store_export.EXPORT_SOURCES[table]
-    if source.time_query is None:
-        return [None]
-    days = store.read(lambda con: store_export.list_days(con, table, cluster))
-    return [day for day in days if source.always_full or since is None or day >= since.date()]
-
-
 def _export_day(
     store: Store, con: DuckDBPyConnection, directory: Path, table: str, cluster: str, day: date | None
 ) -> ExportedPartition:
@@ -134,23 +120,14 @@ def _export_day(
     relative_path = Path(table) / format_partition("cluster", cluster)
     relative_path = relative_path if day is None else relative_path / format_partition("day", day.isoformat())
     con.execute("DROP TABLE IF EXISTS exported")
-    con.register("empty", EXPORT_TABLES[table].empty_table())
-    con.execute("CREATE TEMP TABLE exported AS FROM empty")
-    for part in (
-        _ALL_TIME
-        if day is None
-        else store.read(partial(store_export.split_day, table=table, cluster=cluster, day=day))
-    ):
-        con.register(
-            "slice", store.read(partial(store_export.read_export_rows, table=table, cluster=cluster, span=part))
-        )
-        con.execute("INSERT INTO exported FROM slice")
+    for index, rows in enumerate(store_export.read_day(store, table, cluster, day)):
+        con.register("slice", rows)
+        con.execute("INSERT INTO exported FROM slice" if index else "CREATE TEMP TABLE exported AS FROM slice")
         con.unregister("slice")
     temporary = directory / _STAGING_DIRECTORY / "day"
     [[count]] = con.execute("SELECT count(*) FROM exported").fetchall()
-    order = ", ".join(f'"{name}"' for name in EXPORT_TABLES[table].names)
     temporary.parent.mkdir(exist_ok=True)
-    if day is None or "node" not in EXPORT_TABLES[table].names:
+    if day is None or table not in EXPORT_TABLES or "node" not in EXPORT_TABLES[table].names:
         temporary.mkdir()
         target = temporary / "data_0.parquet"
         options = ""
@@ -159,8 +136,7 @@ def _export_day(
         options = ", PARTITION_BY (node)"
     try:
         con.execute(
-            f"COPY (FROM exported ORDER BY {order}) TO {_sql_literal(target)}"
-            f" (FORMAT parquet, COMPRESSION zstd{options})"
+            f"COPY (FROM exported ORDER BY ALL) TO {_sql_literal(target)} (FORMAT parquet, COMPRESSION zstd{options})"
         )
     except duckdb.IOException as error:  # errors in the spill directory are reported unchanged
         number = re.search(r'"errno":"(\d+)"', str(error))

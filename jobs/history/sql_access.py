@@ -1,53 +1,79 @@
 """``colocate sql`` and ``colocate export duckdb``, which work on a copy of the views for analysts."""
 
+import re
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import datetime
 from pathlib import Path
+from typing import Final
 
 import duckdb
-import pyarrow as pa
 from duckdb import DuckDBPyConnection, DuckDBPyRelation
 
 from featurestore.store import analyst_views, recovery
-from featurestore.store.analyst_views import VIEWS
+from featurestore.store.analyst_views import HISTORIES, VIEW_NAMES, VIEWS
 from featurestore.store.database import Store
+from featurestore.store.time_ranges import ALL_TIME
+from pipeline.csv_output import escape_formula_sql
 from pipeline.errors import BadInput
+from pipeline.records import Period
+
+#: Types that JSON and CSV can show, for those that they cannot. A sum of integers is a HUGEINT.
+_PLAIN_TYPES: Final = {"hugeint": "BIGINT", "decimal": "DOUBLE", "interval": "VARCHAR"}
+_FINITE_TIME: Final = "if(isinf({0}), error('an infinite time cannot be shown; cast its column to VARCHAR'), {0})"
+_UTC_TIME: Final = "make_timestamp(epoch_us({0}))"
+#: For each type, the SQL that makes DuckDB write a value as the other commands do. DuckDB would quote an empty text.
+_CSV_CELLS: Final = {
+    **dict.fromkeys(("boolean", "tinyint", "smallint", "integer", "bigint", "ubigint"), "{0}"),
+    "double": "if(isfinite({0}), {0}, NULL)",
+    "varchar": "if({0} = '', NULL, " + escape_formula_sql("{0}") + ")",
+    "timestamp with time zone": f"""CASE
+        WHEN epoch_us({{0}}) % 1000000 = 0 THEN strftime({_UTC_TIME}, '%Y-%m-%dT%H:%M:%SZ')
+        ELSE strftime({_UTC_TIME}, '%Y-%m-%dT%H:%M:%S.%fZ')
+    END""",
+}
 
 
-def run_query(store: Store, query: str, since: datetime | None = None) -> pa.Table:
-    """Run SQL on the views. `since` limits the windows, calls, activations and decisions.
+@contextmanager
+def open_query(store: Store, query: str, span: Period = ALL_TIME) -> Iterator[DuckDBPyRelation | None]:
+    """Yield the result of SQL on the views, or None if it has none. `span` limits the views that have a time.
+
+    The result's columns have distinct names.
 
     Raises:
-        BadInput: If there is no store, or the query fails.
+        BadInput: If there is no store, or the query fails, also while its result is read.
     """
     if not query.strip("; \n"):
         raise BadInput('QUERY: is empty; try "FROM findings"')
     try:
-        with tempfile.TemporaryDirectory() as directory, _create_copy(store, Path(directory, "views.duckdb")) as con:
-            for name in analyst_views.find_views(query):
-                analyst_views.copy_view(store, name, con, since)
+        with _open_copy(store, ":memory:") as con:
+            names = _find_views(con, query)
+            for name in names or VIEW_NAMES:  # A query that names no view may list them.
+                _copy_view(store, name, con, span if names else None)
+            con.execute("USE copy")
             result = con.sql(query)
-            return pa.table({}) if result is None else _to_plain_table(result)
+            yield None if result is None else _cast_to_plain_types(result)
     except duckdb.Error as error:
         problem = str(error).splitlines()[0]
-        raise BadInput(f"QUERY: {problem} (DESCRIBE lists the columns of the views {', '.join(VIEWS)})") from None
+        views = ", ".join(VIEW_NAMES)
+        raise BadInput(f"QUERY: {problem} (DESCRIBE lists the columns of the views {views})") from None
 
 
-def _to_plain_table(result: DuckDBPyRelation) -> pa.Table:
-    """Give the columns distinct names, and types that JSON and CSV can show. A sum of integers is a HUGEINT."""
-    renamed = result.query("result", "FROM (FROM result)")
-    assert renamed is not None
-    result = renamed
-    plain_types = {"hugeint": "BIGINT", "decimal": "DOUBLE", "interval": "VARCHAR"}
-    columns = []
-    for position, column_type in enumerate(result.types, 1):
-        columns.append(f"#{position}::{plain_types.get(column_type.id, column_type)}")
-    return result.project(", ".join(columns)).to_arrow_table().rename_columns(result.columns)
+def can_write_csv(result: DuckDBPyRelation) -> bool:
+    """Return whether `write_csv_rows` supports a result. A row with one empty cell would become a blank line."""
+    return len(result.types) > 1 and all(str(column_type).lower() in _CSV_CELLS for column_type in result.types)
 
 
-def export_duckdb(store: Store, path: Path, since: datetime | None = None) -> dict[str, int]:
+def write_csv_rows(result: DuckDBPyRelation, path: Path) -> None:
+    """Write a result without a header, in the format of `pipeline.csv_output`, which protects against formulas."""
+    cells = [
+        _CSV_CELLS[str(column_type).lower()].format(f"#{position}")
+        for position, column_type in enumerate(result.types, 1)
+    ]
+    result.project(", ".join(cells)).write_csv(str(path), header=False)
+
+
+def export_duckdb(store: Store, path: Path, span: Period = ALL_TIME) -> dict[str, int]:
     """Replace a DuckDB file by one with a table for each view, and return their numbers of rows.
 
     Raises:
@@ -59,10 +85,10 @@ def export_duckdb(store: Store, path: Path, since: datetime | None = None) -> di
         raise BadInput(f"{path}: has unsaved changes; close the connection that made them, or choose another name")
     try:
         with tempfile.TemporaryDirectory(prefix=".export-", dir=path.parent) as directory:
-            temporary = Path(directory, "views.duckdb")
-            with _create_copy(store, temporary) as con:
-                counts = {name: analyst_views.copy_view(store, name, con, since) for name in VIEWS}
-                con.execute("CHECKPOINT")
+            temporary = Path(directory, "views.duckdb").absolute()
+            with _open_copy(store, str(temporary)) as con:
+                counts = {name: _copy_view(store, name, con, span) for name in VIEW_NAMES}
+                con.execute("CHECKPOINT copy")
             temporary.replace(path)
     except OSError as error:
         raise BadInput(f"{path}: cannot be written: {error.strerror}") from None
@@ -72,11 +98,59 @@ def export_duckdb(store: Store, path: Path, since: datetime | None = None) -> di
 
 
 @contextmanager
-def _create_copy(store: Store, path: Path) -> Iterator[DuckDBPyConnection]:
-    """Yield a new database with an empty table for each view. It may share a pod's memory with the jobs."""
+def _open_copy(store: Store, location: str) -> Iterator[DuckDBPyConnection]:
+    """Yield a connection with the new database ``copy``. It may share a pod's memory with the jobs."""
     if not store.path.exists():
         raise BadInput(f"{store.path}: no history yet; run colocate collect or colocate import first")
-    with duckdb.connect(path, config={"memory_limit": "1GB", "autoinstall_known_extensions": "false"}) as con:
-        con.execute("SET TimeZone = 'UTC'; SET enable_progress_bar = false")
-        analyst_views.create_tables(store, con)
-        yield con
+    with tempfile.TemporaryDirectory() as spill:
+        config = {"memory_limit": "1GB", "autoinstall_known_extensions": "false", "temp_directory": spill}
+        with duckdb.connect(":memory:", config=dict(config)) as con:
+            con.execute("SET TimeZone = 'UTC'; SET enable_progress_bar = false")
+            con.execute("ATTACH ? AS copy", [location])
+            yield con
+
+
+def _find_views(con: DuckDBPyConnection, query: str) -> list[str]:
+    """Return the views that a query may read. Some views have the name of another's column, such as ``calls``."""
+    [[tree]] = con.execute("SELECT json_serialize_sql(?::VARCHAR)", [query]).fetchall()
+    is_select = not tree.startswith('{"error":true')
+    text = re.sub(r'"column_names":\[[^]]*]|"alias":"\w*"|"\w+":|\\.', " ", tree) if is_select else query
+    words = set(re.findall(r"\w+", text.lower()))
+    return [name for name in VIEW_NAMES if name in words]
+
+
+def _copy_view(store: Store, name: str, con: DuckDBPyConnection, span: Period | None) -> int:
+    """Copy a view to a table of the database ``copy``, and return its number of rows. No `span` leaves it empty."""
+    clusters = analyst_views.list_clusters(store, name) if span and name in HISTORIES else []
+    if name in VIEWS:
+
+        def execute(statement: str, *values: object) -> None:
+            store.read(lambda _: con.execute(statement, values).fetchall(), prepared=con)
+
+        is_whole = span and name not in HISTORIES
+        execute(f"CREATE TABLE copy.{name} AS FROM ({VIEWS[name]}) {'' if is_whole else 'LIMIT 0'}")
+        for cluster in clusters:
+            for part in analyst_views.list_parts(store, name, cluster, span or ALL_TIME):
+                execute(f"INSERT INTO copy.{name} {analyst_views.select_part(name)}", cluster, part.since, part.until)
+    else:
+        from featurestore.store import view_reader  # It takes longer to import than most queries take to run.
+
+        con.from_arrow(view_reader.read_no_rows(store, name)).create(f"copy.{name}")
+        for cluster in clusters:
+            for rows in view_reader.read_history(store, name, cluster, span or ALL_TIME):
+                con.from_arrow(rows).insert_into(f"copy.{name}")
+    [[count]] = con.execute(f"SELECT count(*) FROM copy.{name}").fetchall()
+    return int(count)
+
+
+def _cast_to_plain_types(result: DuckDBPyRelation) -> DuckDBPyRelation:
+    renamed = result.query("result", "FROM (FROM result)")
+    assert renamed is not None
+    columns = []
+    for position, (name, column_type) in enumerate(zip(renamed.columns, renamed.types, strict=True), 1):
+        value = f"#{position}::{_PLAIN_TYPES.get(column_type.id, column_type)}"
+        if column_type.id.startswith(("timestamp", "date")):
+            value = _FINITE_TIME.format(value)
+        quoted = name.replace('"', '""')
+        columns.append(f'{value} AS "{quoted}"')
+    return renamed.project(", ".join(columns))

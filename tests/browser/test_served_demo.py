@@ -26,7 +26,7 @@ from colocation_advisor.demo.fix_story import load_fix_story
 from colocation_advisor.server.metrics.exposition import CONTENT_TYPE, MetricsExporter
 from dashboards.generate import documents
 from dashboards.registry import DASHBOARDS
-from jobs.history.sql_access import run_query
+from jobs.history.sql_access import open_query
 from jobs.runtime.request_counters import ServerCounters
 from pipeline.formats import format_lost
 from tests.support.alert_link import check_link_leads_to_fix
@@ -340,7 +340,8 @@ def test_the_victim_of_the_kill_is_advised_away_from_its_node(demo: Demo) -> Non
 def test_sql_has_the_nodes_and_regions_of_the_api(demo: Demo) -> None:
     for view, columns in (("nodes", "cluster node cpu_cores"), ("regions", "cluster stream_job average_drain_ms")):
         items = httpx.get(f"{demo.url}/v1/{view}", timeout=60).json()["items"]
-        rows = run_query(demo.store, f"SELECT {', '.join(columns.split())} FROM {view}").to_pylist()
+        with open_query(demo.store, f"SELECT {', '.join(columns.split())} FROM {view}") as result:
+            rows = result.to_arrow_table().to_pylist()
         assert rows == [{column: item[column] for column in columns.split()} for item in items] != []
 
 

@@ -12,7 +12,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, get_args
 
-import duckdb
 import typer
 import yaml
 
@@ -22,8 +21,8 @@ from colocation_advisor.cli.help_layout import describe_parameter
 from colocation_advisor.cli.main import app
 from colocation_advisor.server.ui.routes import PAGES
 from featurestore.records.findings import Finding
-from featurestore.store import analyst_views
 from featurestore.store.database import Store
+from jobs.history.sql_access import open_query
 from pipeline import schemas
 from tools.docgen import commands, http_api, metrics, settings
 
@@ -146,10 +145,13 @@ def _list_keys(values: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
 
 
 def _list_tables() -> _Groups:
-    with TemporaryDirectory() as directory, duckdb.connect() as con:
-        analyst_views.create_tables(Store(Path(directory, "store.duckdb")), con)
-        for view, column in con.sql("SELECT table_name, column_name FROM information_schema.columns").fetchall():
-            yield f"view columns of {view}", [column]
+    with TemporaryDirectory() as directory:
+        store = Store(Path(directory, "store.duckdb"))
+        store.read(lambda _: None)  # This creates the file.
+        with open_query(store, "SELECT table_name, column_name FROM information_schema.columns") as columns:
+            assert columns is not None
+            for view, column in columns.fetchall():
+                yield f"view columns of {view}", [column]
     for kind in ("windows", "activations", "profiles"):
         yield f"file columns of {kind}", getattr(schemas, kind.upper()).names
 

@@ -206,7 +206,7 @@ def test_full_disk_preserves_previous_export(store: Store, tmp_path: Path) -> No
         export_parquet(store, tmp_path)
     assert str(caught.value) == f"{tmp_path}: File too large"
     assert {entry: contents(tmp_path / entry) for entry in EXPORT_TABLES} == previous
-    assert not [entry.name for entry in tmp_path.iterdir() if entry.name not in EXPORT_TABLES]
+    assert not [entry.name for entry in tmp_path.iterdir() if entry.name.startswith(".")]
 
 
 def test_unknown_cluster_error_lists_stored_clusters(store: Store, tmp_path: Path) -> None:

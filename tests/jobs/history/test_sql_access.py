@@ -10,10 +10,12 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from colocation_advisor.cli import main
-from featurestore.store import database
-from featurestore.store.analyst_views import VIEWS
+from colocation_advisor.cli.output import Format, render_rows
+from featurestore.records.hourly_loss import NO_LOSS
+from featurestore.store import analyst_views, database
+from featurestore.store.analyst_views import VIEW_NAMES, VIEWS
 from featurestore.store.database import Store
-from jobs.history.sql_access import export_duckdb, run_query
+from jobs.history.sql_access import export_duckdb, open_query
 from pipeline.errors import TemporaryError
 from tests.support.history import BEGIN, ingest_rows
 from tests.support.pod_windows import CART, REPORT, simulate_windows
@@ -74,6 +76,9 @@ def test_views_hold_the_results_and_the_history(store, tmp_path, capsys):
     assert sql("SELECT victim, aggressor FROM Pairs WHERE verdict = 'found'") == [[CART, REPORT]]
     assert sql(f"SELECT cpu_cores, interference_class FROM profiles WHERE workload = '{REPORT}'") == [[3.0, "noisy"]]
     assert sql("SELECT sum(1) FROM windows", "--since", (BEGIN + timedelta(hours=2)).isoformat()) == [[7 * 60]]
+    assert sql("SELECT sum(1) FROM windows", "--until", (BEGIN + timedelta(hours=2)).isoformat()) == [[7 * 120]]
+    assert len(sql("SHOW TABLES")) == len(VIEW_NAMES)
+    assert sql("SELECT count(*) FROM activation_features") == [[2]]
     assert sql("SELECT function, count(*) FROM activations GROUP BY 1") == [["guest/hello", 2]]
     assert sql("SELECT workload, outcome, node FROM decisions") == [[CART, "patched", None]]
     assert sql("SELECT 1.5 AS a, INTERVAL 1 HOUR AS a") == [[1.5, "01:00:00"]]
@@ -83,10 +88,50 @@ def test_views_hold_the_results_and_the_history(store, tmp_path, capsys):
 
 
 def test_the_guide_lists_every_column(store, repository):
+    """A row of the guide may name another view to include its columns."""
     guide = (repository / "docs/how-to/query.md").read_text()
-    for name in VIEWS:
-        documented = re.findall(r"`(\w+)`", re.search(rf"^\| `{name}` (.*)", guide, re.MULTILINE)[1])
-        assert run_query(store, f"DESCRIBE {name}")["column_name"].to_pylist() == ["cluster", *documented]
+
+    def list_documented(view):
+        row = re.search(rf"^\| `{view}` (.*)", guide, re.MULTILINE)[1]
+        row = re.sub(r"the columns of `(\w+)`", lambda match: " ".join(list_documented(match[1])), row)
+        return re.findall(r"`\w+`", row)
+
+    for name in VIEW_NAMES:
+        with open_query(store, f"FROM {name} LIMIT 0") as result:
+            assert [f"`{column}`" for column in result.columns] == ["`cluster`", *list_documented(name)]
+
+
+def test_hourly_loss_omits_the_rows_without_loss():
+    assert f"NOT IN {tuple(cause.value for cause in NO_LOSS)}" in VIEWS["hourly_loss"]
+
+
+@pytest.mark.parametrize(
+    ("query", "expected"),
+    [
+        ("SELECT activations, 1 AS windows FROM profiles", set()),
+        ("SELECT c.calls, row_number() OVER () FROM Calls AS c, query_table('windows')", {"calls", "windows"}),
+        ("PIVOT windows ON node USING count(*)", {"windows"}),
+        ("SHOW TABLES", set()),
+    ],
+)
+def test_only_the_views_that_a_query_reads_are_copied(store, monkeypatch, query, expected):
+    copied = set()
+    monkeypatch.setattr(analyst_views, "list_clusters", lambda _, name: copied.add(name) or [])
+    with open_query(store, query):
+        assert copied == expected
+
+
+def test_csv_is_the_same_whether_duckdb_or_python_writes_it(store, capsys):
+    query = """
+        SELECT unnest(['=1+1', ' @x', '-3.5', 'a,"b"', E'two\\nlines', E'\\rx', '', NULL, 'é']) AS "=text",
+            unnest([0.1, 1e-7, 1e22, 'nan', 'inf', -2, 1e15]::DOUBLE[]) AS number, -1 AS number, true AS flag,
+            unnest(['2026-05-01 14:00:00+02', '2026-05-01 14:00:00.25Z']::TIMESTAMPTZ[]) AS time
+    """
+    assert main(["sql", query, "-o", "csv"]) == 0
+    written = capsys.readouterr().out
+    assert written.startswith("'=text,number,number_1,flag,time\n'=1+1,0.1,-1,true,2026-05-01T12:00:00Z\n")
+    with open_query(store, query) as result:
+        assert written == render_rows(result.columns, result.to_arrow_table().to_pylist(), Format.csv)
 
 
 @pytest.mark.parametrize(
@@ -94,6 +139,8 @@ def test_the_guide_lists_every_column(store, repository):
     [
         (["sql", "FROM models"], "findings, hourly_loss, incidents, pairs"),
         (["sql", "SELECT 'infinity'::TIMESTAMPTZ"], "VARCHAR"),
+        (["sql", "SELECT 1, 'infinity'::TIMESTAMPTZ", "-o", "csv"], "VARCHAR"),
+        (["sql", "FROM windows", "--since", "1h", "--until", "2h"], "--until: must be later"),
         (["sql", " "], "is empty"),
         (["export", "duckdb", "colocation.duckdb"], "the store itself"),
         (["export", "duckdb", "missing/views.duckdb"], "cannot be written"),

@@ -1,0 +1,148 @@
+"""The views of features that are computed when they are read, with the definitions that the training uses.
+
+An activation's features depend on its neighbours, so each range is read with the activations around it.
+"""
+
+from collections.abc import Callable, Mapping
+from datetime import datetime, timedelta
+from typing import Final, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+from duckdb import DuckDBPyConnection
+
+from featurestore import microseconds
+from featurestore.array_types import OPEN_END, Ids, Ints, Mask
+from featurestore.arrow_conversion import from_floats, to_codes, to_mask, to_micros, unique_strings
+from featurestore.features.activations import close_open_ends, find_cold_starts, measure_duration_ms
+from featurestore.features.exposure import Exposure, sweep_exposure
+from featurestore.features.point_in_time import MAX_LOAD_AGE_US, look_up_node_load
+from featurestore.store.analyst_views import ACTIVATION_COLUMNS, VIEWS, select_activations
+from featurestore.store.queries import query_arrow
+from pipeline.records import Period
+
+#: What the trainings had inferred by the time ``$as_of``.
+_INFERRED_AS_OF: Final = """(
+    FROM activation_usage WHERE learned <= $as_of
+    UNION ALL BY NAME FROM superseded_usage WHERE learned <= $as_of AND superseded > $as_of
+)"""
+
+#: The earliest and the latest start of the activations that can overlap those of a range. An open activation counts
+#: for a day at most.
+_CONTEXT: Final = """
+    SELECT least(min("start"), $since),
+        coalesce(max(greatest("start", "end")) FILTER ("start" >= $since), $since)
+    FROM activations WHERE cluster = $cluster AND "start" < $until
+        AND ("start" >= $since OR NOT composite AND coalesce("end", "start" + INTERVAL 24 HOUR) >= $since)
+"""
+
+
+class Neighbourhood(NamedTuple):
+    """The stored rows from which the features of a range are computed.
+
+    Attributes:
+        activations: Those that started in the range or may overlap one that did, in order of their start.
+        node_usage: The rows of that view that were the latest at some time in the range.
+    """
+
+    activations: pa.Table
+    node_usage: pa.Table
+    span: Period
+    as_of: datetime | None
+
+
+def read_neighbourhood(con: DuckDBPyConnection, cluster: str, span: Period, as_of: datetime | None) -> Neighbourhood:
+    """Read a range of one cluster, with the nodes and usage that had been inferred by `as_of`, or else the latest."""
+    values = {"cluster": cluster, "since": span.since, "until": span.until}
+    [[first, last]] = con.execute(_CONTEXT, values).fetchall()
+    inferred = "activation_usage" if as_of is None else _INFERRED_AS_OF
+    records = select_activations(f"{ACTIVATION_COLUMNS}, timeout_ms", inferred)
+    activations = query_arrow(
+        con,
+        f"""
+        FROM ({records}) WHERE cluster = $cluster AND "time" BETWEEN $first AND $last
+            AND ("time" >= $since OR "end" >= $since OR "end" IS NULL)
+        ORDER BY "time", activation_id
+        """,
+        {"cluster": cluster, "since": span.since, "first": first, "last": last} | ({"as_of": as_of} if as_of else {}),
+    )
+    values["since"] = span.since - timedelta(microseconds=MAX_LOAD_AGE_US)
+    values["until"] = min(span.until, last)
+    query = f'FROM ({VIEWS["node_usage"]}) WHERE cluster = $cluster AND "time" BETWEEN $since AND $until'
+    return Neighbourhood(activations, query_arrow(con, query, values), span, as_of)
+
+
+class _Intervals(NamedTuple):
+    """The activations that were known, and when each ran.
+
+    Attributes:
+        wanted: The positions of those that started in the range.
+        is_measured: Whether an activation is wanted, and has an end and a node, so that its overlaps are known.
+    """
+
+    records: pa.Table
+    start: Ints
+    end: Ints
+    node: Ids
+    wanted: slice
+    is_measured: Mask
+
+
+def _find_intervals(rows: Neighbourhood) -> _Intervals:
+    records = rows.activations
+    if rows.as_of is not None:  # An activation is known from its end.
+        end = close_open_ends(records, to_micros(records["start"]), to_micros(records["end"]))
+        records = records.filter(end <= microseconds.to_micros(rows.as_of))
+    start = to_micros(records["start"])
+    recorded_end = to_micros(records["end"])
+    node = to_codes(records["node"], unique_strings(records["node"]))
+    node[to_mask(records["composite"])] = -1
+    bounds = [microseconds.to_micros(time) for time in (rows.span.since, rows.span.until)]
+    wanted = slice(*np.searchsorted(start, bounds))
+    is_measured = np.zeros(len(start), bool)
+    is_measured[wanted] = ((node >= 0) & (recorded_end != OPEN_END))[wanted]
+    return _Intervals(records, start, close_open_ends(records, start, recorded_end), node, wanted, is_measured)
+
+
+def _measure_overlaps(intervals: _Intervals, group: Ids, n_groups: int) -> tuple[Exposure, Ints]:
+    """Return the exposure to each group of activations, and the activation to which each of its entries belongs."""
+    placed = np.flatnonzero(intervals.node >= 0)
+    exposure = sweep_exposure(
+        intervals.node[placed], intervals.start[placed], intervals.end[placed], group[placed], functions=n_groups
+    )
+    return exposure, np.repeat(placed[exposure.rows], np.diff(exposure.indptr))
+
+
+def compute_features(rows: Neighbourhood) -> pa.Table:
+    """Return the rows of the view ``activation_features``."""
+    intervals = _find_intervals(rows)
+    n_records = len(intervals.start)
+    exposure, activation = _measure_overlaps(intervals, np.zeros(n_records, np.int32), 1)
+    co_runners = np.where(intervals.is_measured, np.bincount(activation, exposure.values, n_records), np.nan)
+
+    records = intervals.records[intervals.wanted]
+    start = intervals.start[intervals.wanted]
+    columns = {name: records[name] for name in records.column_names if name != "timeout_ms"}
+    columns["duration_ms"] = from_floats(measure_duration_ms(records, start, to_micros(records["end"])))
+    columns["is_cold"] = find_cold_starts(records)
+    columns["co_runners"] = from_floats(co_runners[intervals.wanted])
+    return pa.table(columns | look_up_node_load(rows.node_usage, records["node"], start))
+
+
+def compute_overlaps(rows: Neighbourhood) -> pa.Table:
+    """Return the rows of the view ``activation_overlaps``."""
+    intervals = _find_intervals(rows)
+    records = intervals.records
+    functions = unique_strings(records["function"])
+    exposure, activation = _measure_overlaps(intervals, to_codes(records["function"], functions), len(functions))
+    entries = np.flatnonzero(intervals.is_measured[activation])
+    entries = entries[np.argsort(activation[entries], kind="stable")]
+    overlaps = records.select(["cluster", "time", "activation_id", "function", "node"]).take(activation[entries])
+    overlaps = overlaps.append_column("neighbour", functions.take(exposure.indices[entries]))
+    return overlaps.append_column("overlap", pa.array(exposure.values[entries]))
+
+
+COMPUTATIONS: Final[Mapping[str, Callable[[Neighbourhood], pa.Table]]] = {
+    "activation_features": compute_features,
+    "activation_overlaps": compute_overlaps,
+}
