@@ -34,7 +34,9 @@ class CountedResource:
         ends_processes: Whether programs crash if they cannot get any, instead of becoming slow.
         shortage: What happened, as a phrase after the node's name.
         next_step: What to do if no culprit can be named.
-        advice: What helps besides separating the pods. ``{}`` stands for the culprit.
+        restraint: How a culprit's owner can limit its use, as an infinitive.
+        restraint_cost: What the owner loses by that.
+        advice: Why no field of a pod limits it, and what the node's operator can do.
     """
 
     name: str
@@ -53,6 +55,8 @@ class CountedResource:
     ends_processes: bool = False
     shortage: str
     next_step: str
+    restraint: str = "use fewer"
+    restraint_cost: str = "It needs a change in the program."
     advice: str = ""
 
     @property
@@ -84,7 +88,8 @@ CONNTRACK: Final = CountedResource(
     hint="sent more traffic",
     shortage="had a full conntrack table",
     next_step="Run conntrack -L on the node, or raise kube-proxy's conntrack.maxPerCore.",
-    advice="All its neighbours gain if {} reuses connections, or kube-proxy's conntrack.maxPerCore is raised.",
+    restraint="reuse its connections, or open fewer at a time",
+    advice="No field of a pod limits its connections. A higher conntrack.maxPerCore of kube-proxy gives more room.",
 )
 PROCESS_IDS: Final = CountedResource(
     name="process_ids",
@@ -98,7 +103,8 @@ PROCESS_IDS: Final = CountedResource(
     ends_processes=True,
     shortage="ran out of process IDs",
     next_step="Run ps -eo nlwp,stat,comm --sort=-nlwp on the node, and look for many threads or zombies.",
-    advice="The kubelet's podPidsLimit would protect all neighbours of {}, but make it fail at that number.",
+    restraint="limit its threads and processes, and reap those that have exited",
+    advice="No field of a pod limits them. The kubelet's podPidsLimit does, for all pods, which then fail at it.",
 )
 GPU_MEMORY: Final = CountedResource(
     name="gpu_memory",
@@ -113,6 +119,9 @@ GPU_MEMORY: Final = CountedResource(
     ends_processes=True,
     shortage="ran out of GPU memory",
     next_step="Run nvidia-smi on the node to see the memory of each process, or give each pod its own GPU.",
+    restraint="cap the GPU memory that its framework allocates",
+    restraint_cost="Its models or batches have to be smaller.",
+    advice="Time-slicing does not limit the memory of a pod. MIG or MPS does, if the device plugin is set up for it.",
 )
 
 #: The counted resources by name.

@@ -7,7 +7,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, StrEnum, auto
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 import numpy as np
@@ -182,6 +182,10 @@ class ExitReport(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
     volume: str = ""
 
 
+#: Three failed probes and the grace period take about this long.
+PROBE_DELAY_S: Final = 120
+
+
 class PodExit(NamedTuple):
     """The end of a pod or of one of its containers, with that container's exit code, memory limit and name."""
 
@@ -193,6 +197,8 @@ class PodExit(NamedTuple):
     container: str = ""
     #: None if only Prometheus shows the exit.
     report: ExitReport | None = None
+    #: Whether the container's liveness probe had just failed.
+    failed_liveness: bool = False
 
 
 @dataclass(frozen=True, slots=True)

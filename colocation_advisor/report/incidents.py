@@ -54,6 +54,7 @@ _EXIT_TITLES: Final = {
     IncidentCause.OWN: "Crashed or hit their own limit",
     IncidentCause.UNKNOWN: "Exited for an unknown reason",
 }
+_FAILED_PROBES: Final = "Restarted after failed liveness probes"
 _MAX_NAMES: Final = 3
 
 
@@ -84,9 +85,9 @@ def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief:
 def describe_own_failures(incidents: Sequence[Incident], names: Names) -> str:
     """Count the exits that concern only one pod, separately for those whose cause is known."""
     sentences = []
-    for cause, title in _EXIT_TITLES.items():
+    for title in (*_EXIT_TITLES.values(), _FAILED_PROBES):
         counts = Counter[str]()
-        for victim in (victim for each in incidents if each.cause is cause for victim in each.victims):
+        for victim in (victim for each in incidents if _name_exits(each) == title for victim in each.victims):
             subject = _name_containers(names.get(victim.workload, victim.workload), victim.containers)
             counts[subject] += len(victim.disruptions)
         if counts:
@@ -96,10 +97,16 @@ def describe_own_failures(incidents: Sequence[Incident], names: Names) -> str:
     return " ".join([*sentences, *doubts[:1]])
 
 
+def _name_exits(incident: Incident) -> str:
+    return _FAILED_PROBES if incident.victims[0].failed_liveness else _EXIT_TITLES[incident.cause]
+
+
 def describe_shortage(incident: Incident) -> str:
     """Say what ran short, without a full stop."""
     if incident.cause is IncidentCause.OWN:
         return f"A pod on {incident.node} ended, and no neighbour is to blame"
+    if incident.diagnosis is Cause.LONE_EXIT and incident.victims[0].failed_liveness:
+        return f"A pod on {incident.node} was restarted after failed liveness probes"
     if incident.diagnosis is Cause.LONE_EXIT:
         return f"A pod on {incident.node} ended for an unknown reason"
     if incident.resource is None:
@@ -121,6 +128,8 @@ def name_cause(incident: Incident, names: Names) -> str:
     """Name the cause of an incident that has no culprit."""
     if incident.cause is not IncidentCause.UNKNOWN:
         return incident.origin or CAUSES[incident.diagnosis].name
+    if incident.concerns_one_pod and incident.victims[0].failed_liveness:
+        return "failed liveness probes"
     if incident.suspects:
         suspect = incident.suspects[0].workload
         return f"cause unknown; suspect: {names.get(suspect, suspect)}"

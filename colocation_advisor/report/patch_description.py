@@ -50,6 +50,8 @@ def _describe_fallback(findings: Findings, action: Action, problems: Sequence[Pr
     """A change is a fallback if the first fix of each of its problems is up to the culprit's owner."""
     if action.kind is ActionKind.RESTRAIN:
         return "no. This is the first fix. It is for the culprit's owner to review, because it has a cost."
+    if action.kind is ActionKind.RELAX_PROBE:
+        return "no. It is for the workload's owner to review, and does not replace the fix for the slowdown."
     if action.proposals:
         return "no. This is the first fix. It is for the workload's owner to review, because of its restart."
     if any(each.is_recommended for each in action.alternatives):

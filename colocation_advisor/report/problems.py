@@ -61,6 +61,9 @@ def outline_problems(
         typical = next((each for each in (worst, *others) if each.state is problem.state), worst)
         status = _describe_status(typical, findings, is_lasting=not lasting.isdisjoint(typical.incidents))
         status += _describe_later_harm(typical, others, findings.until)
+        if problem.state is FindingState.PARTLY_FIXED and typical.state is FindingState.ACTIVE:
+            fixed = join_workloads(list(dict.fromkeys(each.victim for each in others if each.is_solved)), names, 2)
+            status = f"Partly fixed: only for {fixed}. {status}"
         if until := accepted.get(worst.subject):
             status += f", accepted until {until}"
         step = None if problem.action is None or problem.is_background else findings.plan[problem.action]
@@ -123,20 +126,23 @@ def _describe_status(finding: Finding, findings: Findings, *, is_lasting: bool) 
 
 def _describe_attempt(members: Sequence[Finding], names: Names, until: datetime | None) -> str:
     """Return further sentences on what the last change was expected to do and has done, or ""."""
-    proofs = [each.proof for each in members if each.proof]
     # A fix has its own sentences, and a failed change is worth a mention only if somebody meant it as a fix.
-    proofs = [
-        each
-        for each in proofs
-        if each.promise or (each.verdict is not FixVerdict.FIXED and each.change.is_deliberate)
-    ]
-    proof = max(proofs, key=lambda each: (bool(each.reliefs), each.promise is not None), default=None)
-    if proof is None:
+    proofs = {
+        each.victim: proof
+        for each in reversed(members)
+        if (proof := each.proof)
+        and (proof.promise or (proof.verdict is not FixVerdict.FIXED and proof.change.is_deliberate))
+    }
+    if not proofs:
         return ""
+    victims = [each.victim for each in members if each.victim in proofs]
+    victim = max(victims, key=lambda name: (bool(proofs[name].reliefs), proofs[name].promise is not None))
+    proof = proofs[victim]
     text = ""
     if promise := proof.promise:
         advice = promise.title.removesuffix(".")
-        text += f' Promised: {format_share(promise.gain_share)} less harm, for "{advice}".'
+        scope = f" with the fix for {names.get(victim, victim)}" if victim != members[0].victim else ""
+        text += f' Promised{scope}: {format_share(promise.gain_share)} less harm, for "{advice}".'
     for relief in proof.reliefs[:1]:
         gain = f"{format_share(min(1 - relief.remaining, 1.0))} less" if relief.remaining < 1 else "no less"
         workload = names.get(relief.before.workload, relief.before.workload)

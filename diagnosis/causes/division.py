@@ -227,6 +227,7 @@ class Causes:
         limit = self._identify(Cause.CPU_LIMIT)
         rollout = self._identify(Cause.ROLLOUT)
         node = self._identify(Cause.CROWDING)
+        has_slow_revision = (self.estimates[rollout].cost_s if rollout in self.estimates else zeros) > 0
 
         def size_by_addition(added_s: Floats) -> Floats:
             return np.log1p(share_of(np.minimum(added_s, delay_s), usual_s))
@@ -238,7 +239,7 @@ class Causes:
         # faster the actual request would have been.
         sizes = {
             node: np.maximum(
-                size_by_addition(requests * self.conditions.estimate_node_delay(usual_request_s)),
+                size_by_addition(requests * self.conditions.estimate_node_delay(usual_request_s, has_slow_revision)),
                 size_by_removal(sum(of_node.values(), zeros)),
             ),
             limit: np.maximum(

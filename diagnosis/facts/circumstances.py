@@ -94,11 +94,15 @@ _MIN_GROWTH: Final = 0.03
 #: Traffic is uneven if one replica gets this multiple of an equal share.
 _UNEVEN: Final = 1.5
 _SETTINGS: Final = ["cpu_request_cores", "cpu_limit_cores"]
-_MEASURED_FIELDS: Final = ("contention", "slow_request_shares", "grew_steadily", "underrequested", "fact", "replicas")
+_MEASURED_FIELDS: Final = (
+    *("contention", "slow_request_shares", "grew_steadily", "healthy_memory"),
+    *("underrequested", "fact", "replicas"),
+)
 #: The numbers in `History.rows`.
 _NUMBERS: Final = [
     *("seconds", "requests", "latency_sum_s", "slow_requests", "memory_bytes", *USAGE_COLUMNS.values(), *_SETTINGS),
     *("cpu_pressure", "io_pressure", "throttled_ratio", "node_cpu_cores", "node_steal_ratio", CLAIM_COLUMN),
+    "memory_limit_bytes",
 ]
 
 
@@ -344,7 +348,9 @@ def add_measurements(
     measured = {finding.id: finding for finding in earlier.all_causes} if earlier else {}
     earlier_usage = {usage.workload: usage for usage in earlier.cpu_usage} if earlier else {}
     neighbours = [
-        each if each.victim in functions else _copy_measured(each, measured) or _measure_neighbour(each, history)
+        each
+        if each.victim in functions
+        else _copy_measured(each, measured) or _measure_neighbour(each, history, findings.incidents)
         for each in findings.findings
     ]
     traits = {
@@ -540,9 +546,11 @@ def _divide(above: Floats, below: Floats) -> float:
     return float(above[is_known].sum() / below[is_known].sum())
 
 
-def _measure_neighbour(finding: NoisyNeighbour, history: History) -> NoisyNeighbour:
+def _measure_neighbour(finding: NoisyNeighbour, history: History, incidents: Sequence[Incident]) -> NoisyNeighbour:
     if finding.contention:  # It comes from an earlier scan, which saw the harm.
         return finding
+    if finding.resource == SharedResource.MEMORY:
+        finding = replace(finding, healthy_memory=_measure_memory_before_growth(finding, history, incidents))
     if finding.slowdown is None:
         return replace(finding, contention=_diagnose_occurrence(finding))
     aggressor = history.rows(finding.aggressor)
@@ -551,7 +559,50 @@ def _measure_neighbour(finding: NoisyNeighbour, history: History) -> NoisyNeighb
         return finding
     rows = history.measure_exposure(finding, busy)
     finding = replace(finding, slow_request_shares=_measure_slow_requests(rows))
-    return replace(finding, contention=_diagnose(finding, rows, aggressor))
+    contention = _diagnose(finding, rows, aggressor)
+    if finding.resource in ("network", "disk"):
+        contention = replace(contention, bytes_per_s=busy)
+    return replace(finding, contention=contention)
+
+
+def _measure_memory_before_growth(
+    finding: NoisyNeighbour, history: History, incidents: Sequence[Incident]
+) -> float | None:
+    """Return the peak of a culprit's pods before the growth that led to its first shortage.
+
+    A replica that was then already growing steadily was not well either, and counts with the start of its growth.
+    """
+    starts = [
+        incident.start - timedelta(seconds=culprit.growth_s or 0.0)
+        for incident in incidents
+        if incident.resource is SharedResource.MEMORY
+        for culprit in incident.culprits
+        if culprit.workload == finding.aggressor and culprit.growth_s is not None
+    ]
+    rows = history.rows(finding.aggressor).dropna(subset="memory_bytes")
+    if not starts or rows.empty:
+        return None
+    # The window in which the growth began has a part of it.
+    rows = rows[read_times(rows) + 1e6 * read_column(rows, "seconds") <= microseconds.to_micros(min(starts))]
+    is_running = rows["pod"].isin(rows["pod"][rows["time"] == rows["time"].max()])
+    peaks = [rows["memory_bytes"][~is_running].max()]
+    for _, own in rows[is_running].groupby("pod"):
+        memory = read_column(own, "memory_bytes")
+        peaks.append((np.array_split(memory, 4)[0] if _grows_steadily(memory) else memory).max())
+    return _finite(np.fmax.reduce(peaks))
+
+
+def _measure_memory_under_earlier_limits(finding: MemoryLimit, rows: pd.DataFrame, kill: Disruption) -> float | None:
+    """The windows have the memory of a whole pod. What exceeds the present limit belongs to its other containers."""
+    limits = np.nan_to_num(read_column(rows, "memory_limit_bytes"))
+    memory = read_column(rows, "memory_bytes")
+    of_killed = limits[(rows["pod"] == kill.pod) & (rows["time"] <= kill.at)]
+    if finding.limit is None or not len(of_killed):
+        return None
+    is_present = limits == of_killed[-1]
+    is_earlier = ~is_present & (rows["time"] < kill.at).to_numpy()
+    of_others = np.fmax.reduce(memory[is_present] - finding.limit, initial=0.0)
+    return _finite(np.fmax.reduce(memory[is_earlier], initial=np.nan) - of_others)
 
 
 def _measure_slow_requests(rows: pd.DataFrame) -> tuple[float, float] | None:
@@ -602,7 +653,9 @@ def _measure_other_cause(
     if isinstance(finding, MemoryLimit):
         own = [incident for incident in incidents if incident.id in finding.incidents]
         kills = sorted(kill for incident in own for kill in incident.victims[0].disruptions)
-        return replace(finding, grew_steadily=_grew_until_kill(history.rows(finding.victim), kills))
+        rows = history.rows(finding.victim)
+        healthy = _measure_memory_under_earlier_limits(finding, rows, kills[-1]) if kills else None
+        return replace(finding, grew_steadily=_grew_until_kill(rows, kills), healthy_memory=healthy)
     if isinstance(finding, OvercommittedNode) and finding.resource in ("", SharedResource.CPU):
         return replace(finding, underrequested=history.find_underrequested(finding))
     if isinstance(finding, OwnLoad):
@@ -620,10 +673,7 @@ def _measure_other_cause(
 
 
 def _grew_until_kill(rows: pd.DataFrame, kills: Sequence[Disruption]) -> bool:
-    """Return whether a pod's memory rose through each quarter of the time between its start and one of the kills.
-
-    The medians of the quarters ignore the warm-up of a program, and a spike just before the kill.
-    """
+    """Return whether a pod's memory grew steadily between its start and one of the kills."""
     rows = rows.dropna(subset="memory_bytes")
     restarted_at: dict[str, datetime] = {}
     for kill in kills[-_MAX_KILLS:]:
@@ -631,13 +681,17 @@ def _grew_until_kill(rows: pd.DataFrame, kills: Sequence[Disruption]) -> bool:
         if kill.pod in restarted_at:
             is_before &= rows["time"] > restarted_at[kill.pod]
         restarted_at[kill.pod] = kill.at
-        memory = read_column(rows[is_before], "memory_bytes")
-        if len(memory) < _MIN_GROWTH_WINDOWS:
-            continue
-        quarters = np.array([np.median(quarter) for quarter in np.array_split(memory, 4)])
-        if (np.diff(quarters) > _MIN_GROWTH * quarters[-1]).all():
+        if _grows_steadily(read_column(rows[is_before], "memory_bytes")):
             return True
     return False
+
+
+def _grows_steadily(memory: Floats) -> bool:
+    """Compare the medians of the quarters, which ignore the warm-up of a program, and a spike at the end."""
+    if len(memory) < _MIN_GROWTH_WINDOWS:
+        return False
+    quarters = np.array([np.median(quarter) for quarter in np.array_split(memory, 4)])
+    return bool((np.diff(quarters) > _MIN_GROWTH * quarters[-1]).all())
 
 
 def _describe_imbalance(rows: pd.DataFrame) -> str:

@@ -26,7 +26,7 @@ from featurestore.records.findings import CpuLimit, Finding, NoisyNeighbour
 from featurestore.records.hourly_loss import Remainder
 from featurestore.records.impact import IMPACT, Spell
 from featurestore.records.verdicts import PRESSURES
-from pipeline.formats import format_duration
+from pipeline.formats import format_duration, format_share
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
 
@@ -122,6 +122,7 @@ class Delay:
         is_waiting: Whether no added latency was measured.
         replica_factor: The latency of the affected replicas over their usual one, or 0 if it rose too little.
         per_request_s: The most that it added to an affected request, on average over an hour.
+        wait_share: The largest share of the time that it made the affected pods wait in an hour, or 1 if unknown.
         usual: The victim's usual time.
         is_unfelt: Whether it is waiting that did not show in the victim's measured latency.
         is_exact: Whether the minutes of most of the loss are known, and not only its hours.
@@ -132,6 +133,7 @@ class Delay:
     is_waiting: bool
     replica_factor: Floats
     per_request_s: float
+    wait_share: float
     usual: _UsualTime
     is_unfelt: bool
     is_exact: bool
@@ -247,14 +249,18 @@ class _LossColumns:
         lost_s = self.wait_s if is_waiting else self.request_s
         replica_factor = np.zeros(len(minutes))
         np.maximum.at(replica_factor, position, self.replica_factor[shares.row] * shares.flag_typical())
+        hours, hour = np.unique(self.index.start[rows], return_inverse=True)
+        waits = self.wait_s[rows] / np.where(self.affected_pod_s[rows] > 0, self.affected_pod_s[rows], np.nan)
+        is_timed = np.isin(hours, hours_with_latency)[hour]
         return Delay(
             minutes=minutes,
             lost_s=np.bincount(position, lost_s[shares.row] * shares.share).astype(np.float64),
             is_waiting=is_waiting,
             replica_factor=replica_factor,
             per_request_s=float(self.per_request_s[rows].max()),
+            wait_share=float(np.bincount(hour, np.nan_to_num(waits, nan=1.0)).max()),
             usual=usual,
-            is_unfelt=is_waiting and bool(np.isin(self.index.start[rows], hours_with_latency).all()),
+            is_unfelt=is_waiting and bool(2 * lost_s[rows] @ is_timed > lost_s[rows].sum()),
             is_exact=bool(2 * lost_s[rows] @ self.index.is_exact[rows] > lost_s[rows].sum()),
         )
 
@@ -369,6 +375,9 @@ def _explain_information(findings: Sequence[Finding], delay: Delay, impact: floa
         ),
         "such background work may wait": delay.is_waiting and _is_expected_to_wait(findings[0].victim),
         "its latency did not rise": delay.is_unfelt,
+        f"it waited for less than {format_share(IMPACT.min_wait_share)} of the time": (
+            delay.is_waiting and delay.wait_share < IMPACT.min_wait_share
+        ),
         "some rise with the load is normal": is_even_load and impact < IMPACT.critical,
     }
     return next((reason for reason, applies in reasons.items() if applies), "")

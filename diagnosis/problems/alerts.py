@@ -21,7 +21,7 @@ from diagnosis.findings.acceptance import identify_acceptance, list_accepted
 from diagnosis.findings.ranking import omit_kind
 from diagnosis.harm.impact import Delay, Group, identify_group, measure_delays
 from diagnosis.harm.loss_rows import index_subjects
-from diagnosis.problems.grouping import list_suspects
+from diagnosis.problems.grouping import is_follower, list_suspects
 from featurestore.loss.traffic import Measurements
 from featurestore.numeric.coincidence import MARGIN_S
 from featurestore.numeric.minutes import MINUTES_PER_HOUR
@@ -167,7 +167,8 @@ def _date_failures(loss: pa.Table) -> dict[Subject, datetime]:
 
 
 def _can_alert(finding: Finding) -> bool:
-    return CAUSES[finding.root_cause].alerts and not finding.state.is_proven and not finding.has_consent
+    is_silent = finding.state.is_proven or finding.has_consent or is_follower(finding)
+    return CAUSES[finding.root_cause].alerts and not is_silent
 
 
 @dataclass(frozen=True)

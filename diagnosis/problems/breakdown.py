@@ -21,7 +21,7 @@ from diagnosis.harm.impact import is_only_estimated
 from diagnosis.harm.loss_rows import cut_loss, index_subjects, select_causes
 from diagnosis.place.dependencies import link_dependency, list_dependencies
 from diagnosis.place.services import Origin
-from diagnosis.problems.grouping import find_coinciding_problem, list_problems
+from diagnosis.problems.grouping import find_coinciding_problem, is_follower, list_problems
 from diagnosis.problems.measured_range import MeasuredRange, RangeHistory
 from diagnosis.problems.steps import select_steps
 from diagnosis.problems.titles import describe_fact, describe_harm, describe_origin, describe_path, name_origin
@@ -29,7 +29,15 @@ from featurestore.arrow_conversion import to_frame
 from featurestore.incidents.history import loss as incident_loss
 from featurestore.incidents.history.occurrences import select_period, select_victims
 from featurestore.records.causes import CAUSES, Cause, IncidentCause
-from featurestore.records.finding_parts import Breakdown, CauseShare, FindingState, Harm, Severity, Suspect
+from featurestore.records.finding_parts import (
+    ActionKind,
+    Breakdown,
+    CauseShare,
+    FindingState,
+    Harm,
+    Severity,
+    Suspect,
+)
 from featurestore.records.findings import (
     BUSY_CLUSTER,
     MEASURED_CAUSES,
@@ -167,18 +175,21 @@ def _select_problems(
 def _add_steps(answer: Findings, cluster: Findings) -> Findings:
     """Give each problem of an answer its fix from the cluster's plan, and the other steps that help this workload.
 
-    The fix is that of the list, even if it is sized for another victim. Background gets no step.
+    The fix is that of the list, unless it helps only other victims. Background gets no step.
     """
     fixes = {each.id: cluster.plan[each.action] for each in cluster.problems if each.action is not None}
     fixes = {each.id: fixes[each.id] for each in answer.problems if each.id in fixes and not each.is_background}
-    wanted = []
+    steps = {}
     for problem_id, fix in fixes.items():
         members = [each for each in answer.all_causes if each.problem_id == problem_id]
         ids = {each.id for each in members} | {each.linked_id for each in members if isinstance(each, Dependency)}
-        wanted += [fix, *(action for action in cluster.plan if ids.intersection(action.finding_ids))]
-    plan = select_steps(cluster.plan, wanted)
+        helping = [action for action in cluster.plan if ids.intersection(action.finding_ids)]
+        has_no_own_step = all(each.is_consequence or is_follower(each) for each in members)
+        ends_cause = fix.kind is ActionKind.RESTRAIN or has_no_own_step
+        steps[problem_id] = [fix, *helping] if ends_cause or fix in helping else helping
+    plan = select_steps(cluster.plan, [action for own in steps.values() for action in own])
     positions = {action.id: position for position, action in enumerate(plan)}
-    first_steps = {problem_id: positions[fix.id] for problem_id, fix in fixes.items()}
+    first_steps = {problem_id: positions[own[0].id] for problem_id, own in steps.items() if own}
     problems = [replace(each, action=first_steps.get(each.id)) for each in answer.problems]
     return replace(answer, plan=plan, problems=problems)
 
@@ -275,7 +286,11 @@ def _find_main_cause(findings: Sequence[Finding], measured: MeasuredRange) -> Fi
     for finding in delayed:
         saved_s = sum(seconds for origin, seconds in undoing.items() if _is_finding_of(origin, finding))
         savings[finding.problem_id] += saved_s or finding.request_s or 0.0
-    return max(delayed, key=lambda each: (savings[each.problem_id], each.request_s or 0.0), default=None)
+
+    def rank(finding: Finding) -> tuple[float, bool, float]:
+        return savings[finding.problem_id], not is_follower(finding), finding.request_s or 0.0
+
+    return max(delayed, key=rank, default=None)
 
 
 def _is_finding_of(origin: Origin, finding: Finding) -> bool:
@@ -448,6 +463,8 @@ def _describe_failures(answer: Findings, measured: MeasuredRange, names: Names) 
                 cause = causes.get(incident.id, CAUSES[incident.diagnosis].name)
                 if incident.cause is IncidentCause.UNKNOWN and incident.resource:
                     cause = f"a shortage of {SharedResource(incident.resource).label} on {incident.node}"
+                elif incident.cause is IncidentCause.UNKNOWN and incident.victims[0].failed_liveness:
+                    cause = "failed liveness probes"
                 exits[cause][incident_loss.EVENT_COLUMNS[disruption.harm]] += 1
     clauses = [f"was {describe_harm(convert(counts, Harm))} because of {cause}" for cause, counts in exits.items()]
     errors = defaultdict[str, float](float)

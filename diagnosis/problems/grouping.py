@@ -31,12 +31,14 @@ from featurestore.records.finding_parts import ActionKind, FactKind, FindingStat
 from featurestore.records.findings import (
     BUSY_CLUSTER,
     CpuLimit,
+    Crowding,
     Dependency,
     Finding,
     Findings,
     NodeFinding,
     NoisyNeighbour,
     OtherCause,
+    OwnLoad,
     ServiceSlowdown,
     SlowRollout,
     Unexplained,
@@ -74,7 +76,43 @@ def join_findings(
     joined = [replace(finding, part_of=problem_ids.get(finding.id, finding.part_of)) for finding in joined]
     by_id = {finding.id: finding for finding in (*solved, *findings.findings, *joined)}
     felt = [finding for finding in joined if finding.id not in background]
-    return replace(findings, other_causes=[_join_origin(each, by_id, felt) for each in joined])
+    joined = [_join_origin(each, by_id, felt) for each in joined]
+    felt = [each for each in joined if each.id not in background and not (each.is_consequence or each.is_withdrawn)]
+    leaders = _find_leaders(felt, findings)
+    return replace(
+        findings, other_causes=[replace(each, part_of=leaders.get(each.id, each.part_of)) for each in joined]
+    )
+
+
+def is_follower(finding: Finding) -> bool:
+    """Return whether a finding only adds to an earlier cause in the same workload, whose fix it shares."""
+    return isinstance(finding, OwnLoad | Crowding) and bool(finding.part_of) and not finding.is_consequence
+
+
+def _find_leaders(felt: Sequence[OtherCause], findings: Findings) -> dict[str, str]:
+    """Return the problem that each slowdown by load joins, because it happened only during an earlier one.
+
+    A slower revision, a limit or a slow callee leaves a workload less capacity, so that the usual load hurts it.
+    A busy cluster that also slows other workloads down stays a problem of its own.
+    """
+    crowded = {each.victim for each in (*findings.findings, *felt) if each.problem_subject == BUSY_CLUSTER}
+    by_victim = defaultdict[str, list[ServiceSlowdown | CpuLimit | SlowRollout]](list)
+    for each in felt:
+        if isinstance(each, OwnLoad | Crowding | Dependency | CpuLimit | SlowRollout) and each.periods:
+            by_victim[each.victim].append(each)
+    leaders: dict[str, str] = {}
+    for victim, own in by_victim.items():
+        own.sort(key=lambda each: (isinstance(each, Crowding), isinstance(each, OwnLoad), min(each.periods)))
+        for position, finding in enumerate(own):
+            is_own_load = isinstance(finding, OwnLoad) and not finding.origin
+            if not (is_own_load or (isinstance(finding, Crowding) and crowded == {victim})):
+                continue
+            slow = to_periods(finding.periods)
+            if leader := next(
+                (each for each in own[:position] if happens_only_during(slow, to_periods(each.periods))), None
+            ):
+                leaders[finding.id] = leaders.get(leader.id, leader.problem_id)
+    return leaders
 
 
 def _join_origin(finding: OtherCause, by_id: Mapping[str, Finding], others: Sequence[Finding]) -> OtherCause:
@@ -254,9 +292,10 @@ def link_actions(findings: Findings) -> Findings:
         if isinstance(finding, Dependency):
             positions[finding.id] += positions.get(finding.linked_id, ())
 
-    def rank(position: int) -> tuple[bool, bool]:
+    def rank(position: int) -> tuple[bool, bool, bool]:
         action = findings.plan[position]
-        return action.kind is ActionKind.RESTRAIN, action.is_fix
+        ends_cause = action.kind is not ActionKind.RELAX_PROBE
+        return action.kind is ActionKind.RESTRAIN, ends_cause, action.is_fix
 
     problems = []
     owned: set[int] = set()
@@ -281,6 +320,7 @@ def _rank_finding(finding: Finding) -> tuple[float, ...]:
     harms_others = finding.problem_subject.aggressor != finding.victim
     return (
         not finding.is_consequence,
+        not is_follower(finding),
         *_rank_state(finding),
         finding.severity.level,
         not finding.is_background,
@@ -301,6 +341,7 @@ def _sum_up(
         for each in group
         if (each.is_consequence, each.is_withdrawn) == (worst.is_consequence, worst.is_withdrawn)
     ]
+    own = [each for each in own if not is_follower(each)] or own
     harmed = [each for each in own if each.harm.has_loss or is_only_estimated(each)] or own
     crowd = _list_crowd(harmed)
     culprits = [] if _is_from_load(worst) else _unique(map(_find_culprit, own))
@@ -331,8 +372,11 @@ def _sum_up(
 
 
 def _find_state(findings: Sequence[Finding]) -> FindingState:
-    """Return the state of the most urgent finding, unless it has a change that leaves most of the harm untouched."""
+    """Return the state of the most urgent finding, unless a change has helped only some of the victims."""
     worst = findings[0]
+    has_fixed_victim = any(each.is_solved and each.victim != worst.victim for each in findings)
+    if worst.state is FindingState.ACTIVE and has_fixed_victim:
+        return FindingState.PARTLY_FIXED
     if worst.state is not FindingState.CHANGED:
         return worst.state
     active = [each for each in findings if each.state in (FindingState.ACTIVE, FindingState.PARTLY_FIXED)]

@@ -15,6 +15,7 @@ from featurestore.records.findings import (
     Finding,
     NodeFinding,
     NoisyNeighbour,
+    OvercommittedNode,
     OwnCause,
     SlowRollout,
     Unexplained,
@@ -109,12 +110,21 @@ def write_title(problem: Problem, findings: Sequence[Finding], names: Names) -> 
         sentence = f"Requests of {join_workloads(harmed, names, 1)} failed for {origin}"
     elif cause is Cause.UNEXPLAINED and len(harmed) > 1:
         sentence = f"{join_workloads(harmed, names, 1)} were slow together for {origin}"
-    sentence += describe_fact(worst)
+    sentence += describe_fact(worst) + _describe_crowd(worst, names)
     if problem.suspects:
         sentence += f" (suspect: {join_workloads(problem.suspects, names, 2)})"
     n_callers = len(problem.victims) - len(harmed)
     callers = f"; {count_noun(n_callers, 'caller')} waited" if n_callers else ""
     return f"{sentence}: {describe_problem_effect(whole)}{callers}."
+
+
+def _describe_crowd(finding: Finding, names: Names) -> str:
+    """Return a clause on what an overcommitted node lacked, and on who used most of it, or ""."""
+    if not isinstance(finding, OvercommittedNode):
+        return ""
+    clause = f", which ran short of {_name_resource(finding) or SharedResource.CPU.label}"
+    members = [member.workload for member in finding.crowd] or finding.underrequested
+    return f"{clause} (most usage: {join_workloads(members, names, 3)})" if members else clause
 
 
 def describe_fact(finding: Finding) -> str:
@@ -166,7 +176,7 @@ def describe_callers(problem: Problem, findings: Sequence[Finding], names: Names
 def _describe_busy_cluster(problem: Problem, worst: Finding, names: Names) -> str:
     sentence = _fill_sentence(worst, Cause.CROWDING, problem.victims, [], CAUSES[Cause.CROWDING].name, names)
     if problem.crowd:
-        sentence += f" (most load: {join_workloads(problem.crowd, names, 2)})"
+        sentence += f" (most CPU load: {join_workloads(problem.crowd, names, 2)})"
     return f"{sentence}: {describe_problem_effect(worst)}."
 
 

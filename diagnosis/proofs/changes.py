@@ -260,7 +260,7 @@ def _describe(change: KnownChange, role: str, finding: Finding) -> KnownChange:
     name = ROLE_NAMES[role]
     if change.kind in _PHRASES:
         return replace(change, description=_PHRASES[change.kind].format(name))
-    sentences = [f"The {name}'s {_describe_setting(setting, *both)}." for setting, both in change.values.items()]
+    sentences = [f"The {name}'s {describe_setting(setting, *both)}." for setting, both in change.values.items()]
     helpful = {setting for setting, both in change.values.items() if _may_help(setting, *both, role, finding)}
     return replace(
         change,
@@ -270,7 +270,8 @@ def _describe(change: KnownChange, role: str, finding: Finding) -> KnownChange:
     )
 
 
-def _describe_setting(setting: str, old: Value, new: Value) -> str:
+def describe_setting(setting: str, old: Value, new: Value) -> str:
+    """Return the name of a setting with two of its values: "CPU limit: 500m → 2"."""
     label = setting
     texts = [f"{value:g}" if isinstance(value, float) else value for value in (old, new)]
     if setting in _RESOURCES[ResourceKind.COMPUTE]:

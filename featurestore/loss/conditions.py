@@ -105,8 +105,11 @@ class Conditions:
         # On an idle node, a pod's threads wait only for each other.
         return self._average(1 + waiting * ~has_many_idle_cpus(busy_cores, self._capacity))
 
-    def estimate_node_delay(self, usual_request_s: Floats) -> Floats:
-        """Return the seconds that the load of other pods added to a request of some usual length, without a queue."""
+    def estimate_node_delay(self, usual_request_s: Floats, has_slow_revision: Mask) -> Floats:
+        """Return the seconds that the load of other pods added to a request of some usual length, without a queue.
+
+        The CPU time that a slow revision typically adds is its own, whatever the other pods do.
+        """
         others = self._average(self._traffic.read("node_usage_cores") - np.nan_to_num(self._cpu_cores))
         own = self._average(self._cpu_cores)
         added_cores = np.maximum(others.value - others.usual, 0.0)
@@ -117,7 +120,10 @@ class Conditions:
         )
         # Pods share cores and caches, so the same work needs up to twice the CPU time on a full node.
         added_load = share_of(added_cores, self._average(self._capacity).value)
-        log_rise = waiting + np.minimum(self.cpu_time.log_rise, added_load)
+        cpu_rise = self.cpu_time.log_rise
+        if has_slow_revision.any():
+            cpu_rise = np.maximum(cpu_rise - np.median(cpu_rise[has_slow_revision]) * has_slow_revision, 0.0)
+        log_rise = waiting + np.minimum(cpu_rise, added_load)
         running_s = self.cpu_time.usual * np.maximum(self._stretch.usual, 1.0)
         running_s = np.where(running_s > 0, np.minimum(running_s, usual_request_s), usual_request_s)
         return np.asarray(running_s * np.expm1(log_rise))

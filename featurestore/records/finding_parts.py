@@ -70,6 +70,7 @@ class ActionKind(StrEnum):
     DRAIN_NODE = "drain_node"
     #: Advice to the culprit's owner, which may have `Action.proposals`, but never has a command.
     RESTRAIN = "restrain"
+    RELAX_PROBE = "relax_probe"
     BALANCE_TRAFFIC = "balance_traffic"
     REDUCE_USAGE = "reduce_usage"
     MOVE_REPLICA = "move_replica"
@@ -414,6 +415,7 @@ class Contention(msgspec.Struct, frozen=True, kw_only=True):
         evidence: The measurements that decided it, as a phrase.
         nodes: The nodes on which the victim ran next to the busy aggressor.
         requests_cores: The CPU requests of the victim and of the aggressor at those times, if they are known.
+        bytes_per_s: For the network or a disk, the traffic of one busy pod of the aggressor, if a fit found it.
     """
 
     kind: ContentionKind
@@ -421,6 +423,7 @@ class Contention(msgspec.Struct, frozen=True, kw_only=True):
     evidence: str
     nodes: list[str] = []
     requests_cores: tuple[float, float] | None = None
+    bytes_per_s: float | None = None
 
 
 class Latency(msgspec.Struct, frozen=True, kw_only=True):

@@ -272,6 +272,7 @@ class NoisyNeighbour(_Finding, frozen=True, kw_only=True, tag=Cause.NEIGHBOUR.va
         remote_slowdown: Slowdown of the victim's replicas on other nodes, which moving them does not remove.
         contention: How the aggressor slows the victim down, if the windows show it.
         worst: Its worst occurrence, if it has any.
+        healthy_memory: For a shortage of memory, the most that a pod of the aggressor used while it was well.
         is_in_crowd: Whether the aggressor only adds its share of the load, and is the culprit of no incident.
     """
 
@@ -295,6 +296,7 @@ class NoisyNeighbour(_Finding, frozen=True, kw_only=True, tag=Cause.NEIGHBOUR.va
     remote_slowdown: float | None = None
     contention: Contention | None = None
     worst: WorstOccurrence | None = None
+    healthy_memory: float | None = None
     is_in_crowd: bool = False
 
     @property
@@ -366,11 +368,13 @@ class MemoryLimit(_Finding, frozen=True, kw_only=True, tag=Cause.MEMORY_LIMIT.va
         limit: The limit of the container that was killed last, in bytes, if it is known.
         containers: Those that were killed in the last occurrence, if its pods are known to have several.
         grew_steadily: Whether a pod's memory grew steadily until one of the kills, as it does with a leak.
+        healthy_memory: The most that the container can have used under an earlier limit, if it had another one.
     """
 
     limit: float | None = None
     containers: list[str] = []
     grew_steadily: bool = False
+    healthy_memory: float | None = None
 
 
 class Unexplained(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.UNEXPLAINED.value):

@@ -29,6 +29,7 @@ class ImpactThresholds:
         info: The impact from which it is listed.
         min_requests: Hours are joined until they hold this many requests. With fewer, no delay is critical.
         min_delay_s: A smaller delay for each request is at most ``info``.
+        min_wait_share: Waiting for a smaller share of the time is at most ``info``.
         min_running_share: A pod counts as running for at least this share of the time. Otherwise any waiting of an
             idle pod would have a large impact.
         slow_replica: One replica with such a spell is a warning, if it took `min_replica_delay_s` more.
@@ -56,6 +57,7 @@ class ImpactThresholds:
     info: float = 0.05
     min_requests: float = 30.0
     min_delay_s: float = 0.001
+    min_wait_share: float = 0.1
     min_running_share: float = 0.01
     slow_replica: tuple[Spell, ...] = (Spell(1.5, 10), Spell(2.0, 2))
     min_replica_delay_s: float = 0.005

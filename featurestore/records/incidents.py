@@ -85,6 +85,7 @@ class IncidentConsumer(msgspec.Struct, frozen=True):
         growth_s: For an amount such as memory, how long it grew.
         is_new: Whether all those pods had just started.
         was_rising: Whether the amount kept rising until a pod was killed or evicted.
+        has_levelled_off: Whether that growth had slowed down or ended, as that of a cache does.
         container: The one whose memory grew, if its pod has several.
         process_memory: The memory of its processes, if most of its usage was files or shared memory.
         bytes_per_s: For a busy disk, the plain bytes that it read and wrote during the saturation.
@@ -104,6 +105,7 @@ class IncidentConsumer(msgspec.Struct, frozen=True):
     process_memory: float | None = None
     bytes_per_s: float | None = None
     rereading_limit: float | None = None
+    has_levelled_off: bool = False
 
     @property
     def excess(self) -> float:
@@ -129,6 +131,7 @@ class IncidentVictim(msgspec.Struct, frozen=True, kw_only=True):
         harm: The kinds of harm, the worst first.
         disruptions: Its kills, evictions and restarts, in time order.
         containers: Those that were killed or restarted, if their pods are known to have several.
+        failed_liveness: Whether all its `disruptions` are restarts after failed liveness probes.
         latency_s: Its mean latency before and during the incident.
         error_share: The same for the share of its requests that failed.
         wait_share: The same for the share of the time in which it waited for the resource.
@@ -146,6 +149,7 @@ class IncidentVictim(msgspec.Struct, frozen=True, kw_only=True):
     harm: list[HarmKind]
     disruptions: list[Disruption] = []
     containers: list[str] = []
+    failed_liveness: bool = False
     latency_s: tuple[float, float] | None = None
     error_share: tuple[float, float] | None = None
     wait_share: tuple[float, float] | None = None

@@ -11,7 +11,6 @@ class ShortageWording(NamedTuple):
 
     shortage: str
     next_step: str
-    advice: str = ""
     hint: str = "filled more page cache"
 
 
@@ -19,22 +18,19 @@ SHORTAGE_WORDING: Final[dict[str, ShortageWording]] = {
     SharedResource.MEMORY: ShortageWording(
         "ran out of memory",
         "Read the node's kernel log, which lists every process at a kill.",
-        "The owner of {0} could also set a memory limit. Then {0} would be killed instead of its neighbours.",
     ),
     SharedResource.DISK_SPACE: ShortageWording(
         "ran out of disk space",
         "Check the sizes of the logs, images and emptyDir volumes on the node.",
-        "The owner of {0} could set an ephemeral-storage limit. Then {0} would be evicted and lose its emptyDir.",
         "wrote to the disk",
     ),
     SharedResource.DISK: ShortageWording(
         "had a saturated disk",
         "Run pidstat -d on the node when it recurs, and check the disk's burst credits.",
-        "Kubernetes cannot limit I/O. A volume on another device for {} would help too.",
     ),
     SharedResource.CPU: ShortageWording("ran out of CPU", "Run top on the node when it recurs."),
     **{
-        name: ShortageWording(resource.shortage, resource.next_step, resource.advice, resource.hint)
+        name: ShortageWording(resource.shortage, resource.next_step, resource.hint)
         for name, resource in COUNTED_RESOURCES.items()
     },
 }

@@ -19,7 +19,6 @@ from featurestore.records.finding_parts import (
 )
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.incidents import SharedResource
-from featurestore.records.shortage_wording import SHORTAGE_WORDING
 from featurestore.records.verdicts import Signal
 from pipeline.formats import format_change, format_cores, format_duration_change
 from pipeline.workload_names import FOREIGN_WORKLOAD, replace_names
@@ -27,6 +26,7 @@ from rules.remedies.cpu_weights import build_model
 from rules.remedies.drafts import Draft, Option
 from rules.remedies.model.autoscalers import count_max_replicas
 from rules.remedies.options.reserve import list_memory_notes
+from rules.remedies.options.restraint_table import RESTRAINTS
 from rules.remedies.state import PlanState, count_nodes, is_disruptive, join_names, list_victims
 
 _REASONS: Final = {
@@ -79,10 +79,12 @@ def build_action(state: PlanState, option: Option, action_id: str) -> Action:
         reason = option.reason or _explain(state, neighbours)
     if neighbours and option.kind not in (ActionKind.BATCH_POOL, ActionKind.ADD_NODES, ActionKind.RESTRAIN):
         notes += _list_warnings(state, option, neighbours)
-    ends_usage = option.kind in (ActionKind.RESTRAIN, ActionKind.RAISE_LIMIT)
+    ends_usage = option.kind in (ActionKind.RESTRAIN, ActionKind.RAISE_LIMIT, ActionKind.RELAX_PROBE)
     for finding in () if ends_usage else incidents:
-        if finding.resource in SHORTAGE_WORDING and (advice := SHORTAGE_WORDING[finding.resource].advice):
-            notes.append(advice.format(state.describe(finding.aggressor)))
+        if finding.resource != SharedResource.CPU and (restraint := RESTRAINTS.get(finding.resource)):
+            notes.append(
+                f"The owner of {state.describe(finding.aggressor)} could also {restraint.task}. {restraint.cost}"
+            )
     notes += [note for each in incidents for note in list_memory_notes(state, each)]
     costs = [*_list_reservation_costs(draft), option.cost]
     mechanism = option.mechanism or _MECHANISMS.get(option.kind, "")

@@ -2,7 +2,8 @@
 
 Each remedy in `REMEDIES` may propose an *option* that removes a share of each finding's slowdown. Its score is what
 it recovers, discounted by its drawbacks. A *small fix* changes at most three workloads and removes most of the harm.
-It excludes all larger options. Without one, the advice to restrain the culprit comes before the best change.
+It excludes all larger options. Without one, the advice to restrain the culprit comes before the best change. It also
+does if the culprit would go on filling a disk, or would harm its next neighbours after a separation.
 
 In the service, a problem keeps its fix while that is safe and enough. No other change is tried for it in that time.
 
@@ -212,6 +213,9 @@ def _prefers_restraint(state: PlanState, group: Sequence[Finding], restraint: Op
         return restraint.sum_gain(group) > best.option.sum_gain(group)
     # Victims without a latency metric weigh little, so most of the measured harm can belong to a few of many.
     if len(restraint.list_resolved(group)) - len(best.option.list_resolved(group)) > MAX_CHANGED:
+        return True
+    would_harm_next = best.option.kind is ActionKind.SEPARATE and restrain.harms_any_neighbour(group)
+    if would_harm_next or restrain.keeps_filling_disk(group[0]):
         return True
     return not best.is_small_fix or best.option.nodes > 0 or best.option.draft.has_avoidable_stall
 

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from diagnosis.findings.harm import rank_urgency
+from diagnosis.problems.grouping import is_follower
 from featurestore.records.finding_parts import ComparedOption
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.impact import IMPACT
@@ -33,7 +34,7 @@ def is_worthwhile(state: PlanState, findings: Sequence[Finding], option: Option)
 def _list_harms(state: PlanState, problem_id: str) -> list[Finding]:
     """Return the findings of a problem that need an action. A team's share must not reveal the losses of others."""
     members = [each for each in state.findings.all_causes if each.problem_id == problem_id]
-    members = [each for each in members if not state.is_fixed_at_origin(each)]
+    members = [each for each in members if not (state.is_fixed_at_origin(each) or is_follower(each))]
     return [
         each for each in members if each.needs_action and not (each.is_consequence or state.is_foreign(each.victim))
     ]

@@ -48,7 +48,7 @@ from rules.remedies.model.pod_cpu import (
     read_settings,
     read_total,
 )
-from rules.remedies.model.reservations import MEMORY, ContainerRequest, format_quantity
+from rules.remedies.model.reservations import MEMORY, STORAGE, ContainerRequest, format_quantity
 from rules.remedies.model.rollout import restart
 from rules.remedies.model.schedules import read_job_spec
 from rules.remedies.model.scores import PREFERRED
@@ -197,15 +197,50 @@ def propose_threads(
     state: PlanState, workload: str, container: str, old: Mapping[str, int], threads: int
 ) -> Proposal:
     """Propose a new number for the variables in `old`. There are no Helm values, which would repeat all others."""
-    transition = Transition(state, workload)
-    risks = check_proposal(transition)
     for each in list_containers(read_mapping(state.cluster.template(workload), "spec")):
         if each["name"] == container and sum(variable["name"] in old for variable in each["env"]) > len(old):
             raise Blocked(f"{workload} sets the variable twice, and a patch would change only one entry")
     variables = [{"name": name, "value": str(threads)} for name in old]
     template_patch = {"spec": {"containers": [{"name": container, "env": variables}]}}
-    scope = name_container(transition.old_spec, container)
+    scope = name_container(state.next_pod(workload)["spec"], container)
     edits = [Edit(workload, name + scope, str(value), str(threads)) for name, value in old.items()]
+    return _propose_template(state, workload, template_patch, edits)
+
+
+def propose_storage(state: PlanState, workload: str, container: str, storage: Amounts) -> Proposal:
+    """Propose a container's request and limit for ephemeral storage."""
+    request = ContainerRequest(container, STORAGE, storage.request, storage.limit)
+    summary = f"{STORAGE} limit {format_quantity(storage.limit)} for the container {container}"
+    return _propose_resources(Transition(state, workload, request=request), summary)
+
+
+def propose_annotations(state: PlanState, workload: str, annotations: Mapping[str, str]) -> Proposal:
+    """Propose annotations for a workload's pods, none of which it has yet."""
+    edits = [Edit(workload, f"annotation {key}", "none", value) for key, value in annotations.items()]
+    return _propose_template(state, workload, {"metadata": {"annotations": dict(annotations)}}, edits)
+
+
+def propose_probe(
+    state: PlanState, workload: str, container: str, old: Mapping[str, int], new: Mapping[str, int]
+) -> Proposal:
+    """Propose new values for some fields of a container's liveness probe."""
+    scope = name_container(state.next_pod(workload)["spec"], container)
+    edits = [Edit(workload, f"livenessProbe.{name}{scope}", str(old[name]), str(new[name])) for name in new]
+    patch = {"spec": {"containers": [{"name": container, "livenessProbe": dict(new)}]}}
+    return _propose_template(state, workload, patch, edits)
+
+
+def propose_spreading(state: PlanState, workload: str) -> tuple[Proposal, list[Cluster]]:
+    """Propose preferred anti-affinity among a workload's own pods. Also return the clusters that may result."""
+    placement = _build_anti_affinity(state, workload, [workload], _LOW_WEIGHTS[0])
+    transition = Transition(state, workload, placement=placement, avoid=[workload])
+    return _propose_resources(transition, "preferred pod anti-affinity among its own pods"), transition.results
+
+
+def _propose_template(state: PlanState, workload: str, template_patch: Json, edits: list[Edit]) -> Proposal:
+    """Propose a patch that changes neither the resources nor the placement of a workload's pods."""
+    transition = Transition(state, workload)
+    risks = check_proposal(transition)
     holder = state.cluster.find_template_holder(workload)
     change = _describe_proposal(state, holder, _wrap(holder, template_patch), edits)
     return Proposal(change, list(_list_warnings(transition, change)), risks)

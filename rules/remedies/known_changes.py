@@ -39,7 +39,12 @@ from rules.remedies.model.rollout import restart
 from rules.remedies.model.schedules import read_job_spec
 from rules.remedies.options.raise_limit import MIN_RISE, find_throttling_limits, read_throttling
 from rules.remedies.options.raise_memory_limit import has_been_raised, has_room_for_cache
-from rules.remedies.options.restrain import find_lower_limit, find_lower_parallelism, read_thread_variables
+from rules.remedies.options.restrain import (
+    find_lower_limit,
+    find_lower_parallelism,
+    find_storage_limit,
+    read_thread_variables,
+)
 from rules.remedies.state import PlanState
 from rules.remedies.transition import Transition
 
@@ -169,12 +174,15 @@ def _find_remedy(
     if setting := parallelism or find_lower_limit(state, finding):
         field = "resources" if not parallelism else "env" if "=" in parallelism else "parallelism"
         return replace(new_settings(f"The culprit now has {setting}.", [finding.aggressor], field), is_restraint=True)
-    if at_harm != present and state.has_left_culprit(finding):  # Further changes could not be tested either.
+    is_slowdown = finding.kind is ResourceKind.COMPUTE
+    if is_slowdown and at_harm != present and state.has_left_culprit(finding):  # No further change could be tested.
         return new_settings("The two have new requests or limits, and no longer share a node.")
     if reserved := _list_new_reservations(state, finding, at_harm, present):
         amounts = {ROLE_NAMES[role]: format_quantity(amount) for role, amount in reserved.items()}
         sentences = [f"The {name} now requests {amount}." for name, amount in amounts.items()]
         return replace(new_settings(" ".join(sentences)), keeps_apart="aggressor" in reserved)
+    if setting := find_storage_limit(state, finding):
+        return replace(new_settings(f"The culprit now has {setting}.", [finding.aggressor]), is_restraint=True)
     limit = present.get("aggressor_memory_limit", 0.0)
     if finding.worst and 0 < limit < (finding.worst.culprit.after or 0.0):
         return new_settings(f"The culprit now has a memory limit of {format_quantity(limit)}.", [finding.aggressor])

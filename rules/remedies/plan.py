@@ -15,6 +15,7 @@ from diagnosis.facts.cluster_load import ClusterLoad
 from diagnosis.findings.harm import weigh_harm
 from diagnosis.findings.ranking import shorten_names
 from diagnosis.place.dependencies import add_callers_cost
+from diagnosis.problems.grouping import is_follower
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import Action, ActionKind, Alternative, ChosenFix, CpuUsage
 from featurestore.records.findings import BUSY_CLUSTER, Dependency, Finding, Findings, NoisyNeighbour
@@ -32,9 +33,11 @@ from rules.remedies.model.errors import ErrorBoundary
 from rules.remedies.model.pod_cpu import read_total
 from rules.remedies.options import (
     advice,
+    patient_probe,
     rebalance,
     restrain,
 )
+from rules.remedies.preceding_changes import offer_undo
 from rules.remedies.prerequisites import Step, find_prerequisites, find_repeated_steps
 from rules.remedies.state import PlanState, importance, is_disruptive, join_names, list_victims, warrants_nodes
 
@@ -168,7 +171,8 @@ def build_state(
     state = describe_state(findings, cluster, memory_peaks)
     unresolved = []
     for finding in findings.all_causes:
-        if not finding.needs_action or finding.is_consequence or state.is_fixed_at_origin(finding):
+        shares_fix = finding.is_consequence or is_follower(finding) or state.is_fixed_at_origin(finding)
+        if shares_fix or not finding.needs_action:
             continue
         with ErrorBoundary():
             if isinstance(finding, NoisyNeighbour):
@@ -394,7 +398,9 @@ def _resolve_problem(plan: _Plan, cause: str) -> None:
         group = members
     if cause == BUSY_CLUSTER.id:
         group = _select_largest_part(group)
-    *first_options, last = options = _list_options(plan.state, group)
+    options = _list_options(plan.state, group)
+    options[0] = offer_undo(plan.state, group, options[0])
+    *first_options, last = options
     protection, reasons = try_remedy(PROTECTION, replace(_advance(plan.state, last), unresolved=group), group)
     exposed = list_exposed(group, [each for each in (*options, protection) if each and each.draft.changes])
     for option in first_options:
@@ -405,6 +411,9 @@ def _resolve_problem(plan: _Plan, cause: str) -> None:
     if protection:
         compared = compare_options(replace(plan.state, unresolved=group), group, [protection])
         plan.add(cause, replace(protection, compared=compared), group)
+    with ErrorBoundary():
+        for option in patient_probe.list_options(plan.state, group):
+            plan.add(cause, option, group)
     if group[0].cause is Cause.NEIGHBOUR or cause == BUSY_CLUSTER.id:
         plan.close(cause)
 

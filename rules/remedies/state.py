@@ -133,8 +133,8 @@ class PlanState:
         return 1
 
     def has_left_culprit(self, finding: NoisyNeighbour) -> bool:
-        """Return whether both sides of a slowdown run, but on different nodes. Batch work moves with each run."""
-        if finding.kind is not ResourceKind.COMPUTE or is_batch(finding.aggressor) or is_batch(finding.victim):
+        """Return whether both sides of a finding run, but on different nodes. Batch work moves with each run."""
+        if is_batch(finding.aggressor) or is_batch(finding.victim):
             return False
         are_running = bool(self.cluster.pods_of(finding.victim) and self.cluster.pods_of(finding.aggressor))
         return are_running and not self.cluster.find_shared_nodes(finding.victim, [finding.aggressor])

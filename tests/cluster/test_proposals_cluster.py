@@ -19,6 +19,9 @@ VARIABLES = [{"name": "MODE", "value": "fast"}, {"name": "GOMAXPROCS", "value": 
 APP = ("template", "spec", "containers", 1)
 THREADS = partial(edits.propose_threads, container="app", old={"GOMAXPROCS": 16}, threads=3)
 FEWER_THREADS = {(*APP, "env", 1, "value"): "3"}
+PROBE = partial(edits.propose_probe, container="app", old={"timeoutSeconds": 1}, new={"timeoutSeconds": 5})
+BANDWIDTH = {"kubernetes.io/egress-bandwidth": "400M", "kubernetes.io/ingress-bandwidth": "400M"}
+SPREAD = ("template", "spec", "affinity", "podAntiAffinity", "preferredDuringSchedulingIgnoredDuringExecution", 0)
 #: The kind of the workload, the proposal, and the fields of the spec that then differ.
 CASES = {
     "threads": ("deployment", THREADS, FEWER_THREADS),
@@ -36,6 +39,27 @@ CASES = {
             ("jobTemplate", "spec", *APP, "resources", "requests", "memory"): "0",
         },
     ),
+    "storage limit": (
+        "deployment",
+        partial(edits.propose_storage, container="app", storage=Amounts(0, 4 * GIB)),
+        {
+            (*APP, "resources", "limits", "ephemeral-storage"): "4Gi",
+            (*APP, "resources", "requests", "ephemeral-storage"): "0",
+        },
+    ),
+    **{
+        f"{name} of a {kind}": (kind, propose, expected)
+        for kind in ("deployment", "rollout")
+        for name, propose, expected in (
+            ("probe", PROBE, {(*APP, "livenessProbe", "timeoutSeconds"): 5}),
+            (
+                "bandwidth",
+                partial(edits.propose_annotations, annotations=BANDWIDTH),
+                {("template", "metadata", "annotations", key): value for key, value in BANDWIDTH.items()},
+            ),
+            ("spreading", lambda state, key: edits.propose_spreading(state, key)[0], None),
+        )
+    },
     "parallelism of a CronJob": (
         "cronjob",
         partial(edits.propose_parallelism, pods=2),
@@ -54,7 +78,10 @@ def flatten(value: object, path: tuple = ()) -> dict[tuple, object]:
 
 
 def build_manifest(kind: str, name: str) -> Json:
-    containers = [container("proxy", image="proxy"), container(image="app", env=VARIABLES)]
+    containers = [
+        container("proxy", image="proxy"),
+        container(image="app", env=VARIABLES, livenessProbe={"tcpSocket": {"port": 80}}),
+    ]
     [manifest] = workload(f"default/{kind}/{name}", [], *containers)
     manifest["metadata"]["name"] = name
     if kind in ("job", "cronjob"):
@@ -69,7 +96,7 @@ def build_manifest(kind: str, name: str) -> Json:
 
 @pytest.mark.parametrize(("kind", "propose", "expected"), CASES.values(), ids=CASES)
 def test_proposal_is_accepted(
-    cluster: Cluster, kind: str, propose: Callable[[PlanState, str], edits.Proposal], expected: dict
+    cluster: Cluster, kind: str, propose: Callable[[PlanState, str], edits.Proposal], expected: dict | None
 ) -> None:
     name = cluster.prefix
     key = f"default/{kind}/{name}"
@@ -92,4 +119,9 @@ def test_proposal_is_accepted(
         pod["containers"][1]["env"].sort(key=lambda each: each["name"], reverse=True)
     old = flatten(before["spec"])
     new = flatten(after["spec"])
-    assert {path: new.get(path) for path in old.keys() | new.keys() if old.get(path) != new.get(path)} == expected
+    changed = {path: new.get(path) for path in old.keys() | new.keys() if old.get(path) != new.get(path)}
+    if expected is None:  # The rule selects the workload's own name.
+        assert {path[: len(SPREAD)] for path in changed} == {SPREAD}
+        assert name in changed.values()
+    else:
+        assert changed == expected

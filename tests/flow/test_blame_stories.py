@@ -109,7 +109,8 @@ def test_pods_that_start_together_are_one_group(stage: Stage) -> None:
     stage.n1.end(stage.web, EVENT + 5, ReportedStatus.RESTARTED)
     scan, accused, _ = stage.scan()
     assert (accused, len(scan["incidents"][0]["crowd"])) == (set(), 8)
-    assert [(action["title"].split()[0], action["restarts"]) for action in scan["plan"]] == [("Stagger", [])]
+    stagger, probe = scan["plan"]
+    assert (stagger["title"].split()[0], stagger["restarts"], probe["kind"]) == ("Stagger", [], "relax_probe")
 
 
 def test_a_flood_of_logs_does_not_accuse_the_shipper(stage: Stage) -> None:

@@ -12,9 +12,12 @@ from tests.support.sample_findings import UNTIL
 
 
 class MinuteLoss:
-    """Victims that serve `requests` in each of some `minutes`, at a latency of `usual_s`, and use one core."""
+    """Victims that serve `requests` in each of some `minutes`, at a latency of `usual_s`, and use `cores`."""
 
-    def __init__(self, minutes: range = range(-180, 0), requests: float = 600, usual_s: float = 0.1) -> None:
+    def __init__(
+        self, minutes: range = range(-180, 0), requests: float = 600, usual_s: float = 0.1, cores: float = 1.0
+    ) -> None:
+        self._cores = cores
         self._minutes = minutes
         self._requests = requests
         self._usual_s = usual_s
@@ -32,11 +35,15 @@ class MinuteLoss:
         """Let the victim wait. If it `has_latency`, that does not change."""
         if not has_latency:
             self._untimed.add(finding.victim)
-        return self._add(finding, minutes, wait_s=60 * wait_per_cpu_s)
+        return self._add(finding, minutes, wait_s=60 * wait_per_cpu_s * self._cores, affected_pod_s=60)
 
     def build(self) -> pa.Table:
         """Return the rows, with the traffic of their victims."""
-        amounts = {"requests": self._requests, "usual_latency_s": self._requests * self._usual_s, "running_s": 60}
+        amounts = {
+            "requests": self._requests,
+            "usual_latency_s": self._requests * self._usual_s,
+            "running_s": 60 * self._cores,
+        }
         traffic = []
         for victim in {row["victim"] for row in self._rows}:
             names = {"cause": "traffic", "victim": victim, "last_seen": None}

@@ -34,6 +34,7 @@ A problem's [impact](../explanation/problems.md) is the extra time of its worst 
 Smaller harm is background. These exceptions apply:
 
 - A delay of less than {_format_milliseconds(IMPACT.min_delay_s)} for each request is at most `info`.
+- Waiting for under {format_share(IMPACT.min_wait_share)} of the time, or with a usual latency, is at most `info`.
 - A slow replica counts only if its requests took {_format_milliseconds(IMPACT.min_replica_delay_s)} more.
 - A service's own load, a rollout and a slow callee are listed from an impact of {format_share(IMPACT.own_cause)}.
 - A service is always listed if it took {_describe_spells(IMPACT.large_harm)}.

@@ -80,6 +80,7 @@ class UsageGrowth:
         outside: The node's growth that no pod accounts for.
         since: The time with which the shortage was compared.
         rising: The workloads whose amount kept rising until the first exit.
+        levelled_off: Those whose growth had slowed down or ended before the peak.
     """
 
     before: Floats
@@ -90,6 +91,7 @@ class UsageGrowth:
     outside: float
     since: float
     rising: frozenset[str] = frozenset()
+    levelled_off: frozenset[str] = frozenset()
 
     @property
     def total(self) -> float:
@@ -330,7 +332,21 @@ def measure_amount_growth(ledger: UsageLedger, episode: Episode) -> UsageGrowth:
     seconds = ledger.times[peak] - ledger.times[starts]
     since = ledger.times[min(base, starts[own.argmax()])]
     growth = UsageGrowth(before, after, own, seconds, 0.0, outside, since)
-    return replace(growth, rising=_list_rising(ledger, episode, growth))
+    levelled_off = frozenset(
+        workload
+        for workload, usage, start in zip(ledger.workloads, ledger.retained, starts, strict=True)
+        if _levels_off(ledger.times[start : peak + 1], usage[start : peak + 1])
+    )
+    return replace(growth, rising=_list_rising(ledger, episode, growth), levelled_off=levelled_off)
+
+
+def _levels_off(times: Floats, usage: Floats) -> bool:
+    """Return whether the last third of a rise adds less than half as much as the middle one, or next to nothing."""
+    if len(times) < 2:
+        return False
+    thirds = np.interp(np.linspace(times[0], times[-1], 4), times, np.maximum.accumulate(usage))
+    _, middle, last = np.diff(thirds)
+    return bool(last < max(middle / 2, _NOISE * (thirds[-1] - thirds[0])))
 
 
 def _measure_lost(ledger: UsageLedger, episode: Episode, columns: slice) -> Floats:

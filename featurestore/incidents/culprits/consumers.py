@@ -44,6 +44,7 @@ def describe_consumers(
             growth_s=to_optional(growth.seconds[row]),
             is_new=bool(pods.any() and is_new[pods].all()),
             was_rising=workload in growth.rising,
+            has_levelled_off=workload in growth.levelled_off,
             bytes_per_s=_measure_disk_traffic(episode, workload),
         )
         consumers.append(consumer)

@@ -53,6 +53,7 @@ def join_crash_loops(incidents: Iterable[Incident]) -> list[Incident]:
             incident.cause,
             incident.is_occurrence,
             incident.victims[0].workload,
+            incident.victims[0].failed_liveness,
             removal,
         )
         if not is_plain_exit(incident):

@@ -17,6 +17,7 @@ from featurestore.array_types import Mask
 from featurestore.incidents.steps import find_runs, highest, list_true, quantile, widen
 from featurestore.records.incidents import HarmKind
 from pipeline.node_timeline import (
+    PROBE_DELAY_S,
     SETTLED_S,
     SIGKILL_CODE,
     NodeSeries,
@@ -31,8 +32,6 @@ from pipeline.workload_names import WorkloadName
 #: Two exporters can report one event this many seconds apart: a scrape interval of up to 60 s, and the 15 s by which
 #: cAdvisor's samples can lag. A larger value joins unrelated events.
 SKEW_S: Final = 75
-#: Three failed probes and the grace period take about this long.
-PROBE_DELAY_S: Final = 120
 #: The exit codes of a container that the kubelet stops.
 STOP_CODES: Final = (0, SIGKILL_CODE, 143)
 #: Without kube-state-metrics, a node counts as lost if its scrapes fail for this long.
@@ -93,6 +92,8 @@ class Casualty(NamedTuple):
     volume: str = ""
     #: Whether the API showed the exit, and did not call it a kill.
     is_disputed: bool = False
+    #: Whether failures of its liveness probe were counted. Otherwise only its exit code suggests a failed probe.
+    failed_liveness: bool = False
 
 
 _STATED_KINDS: Final = {
@@ -154,7 +155,8 @@ def list_casualties(timeline: NodeTimeline) -> list[Casualty]:
         volume = pod_exit.report.volume if pod_exit.report else ""
         casualty = Casualty(row, pod_exit.at, kind, pod_exit.memory_limit, pod_exit.container, code, volume)
         is_disputed = kind is ExitKind.KILL and pod_exit.report is not None and not _is_reported_kill(pod_exit)
-        casualties.append(casualty._replace(is_disputed=is_disputed))
+        failed_liveness = kind is ExitKind.FAILED_PROBE and pod_exit.failed_liveness
+        casualties.append(casualty._replace(is_disputed=is_disputed, failed_liveness=failed_liveness))
     casualties += list(_find_deleted_pods(timeline, casualties))
     return sorted(casualties, key=lambda casualty: (casualty.at, casualty.row))
 
@@ -165,7 +167,7 @@ def _classify_container_exit(
     if pod_exit.status in _STATED_KINDS:
         return _STATED_KINDS[pod_exit.status]
     probes = timeline[PodSeries.FAILED_LIVENESS][row, timeline.around(pod_exit.at, PROBE_DELAY_S, timeline.step_s)]
-    has_failed_probes = (probes > 0).any()
+    has_failed_probes = pod_exit.failed_liveness or (probes > 0).any()
     kills = timeline[NodeSeries.OOM_KILLS][timeline.around(pod_exit.at, SKEW_S / 2, SKEW_S / 2)]
     if _is_reported_kill(pod_exit) and not (has_failed_probes and (kills == 0).all()):
         return ExitKind.UNCOUNTED_KILL if _is_uncounted(timeline, pod_exit) else ExitKind.KILL

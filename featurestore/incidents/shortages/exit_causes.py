@@ -173,6 +173,8 @@ def _blame_own_crash(evidence: ExitEvidence) -> ExitCause | None:
     casualty = evidence.casualty
     if casualty.kind not in (ExitKind.CRASH, ExitKind.FAILED_RUN, ExitKind.FAILED_PROBE):
         return None
+    if casualty.failed_liveness:  # Many programs answer the kubelet's signal with a code of their own.
+        return None
     if casualty.code is None or casualty.code in STOP_CODES or evidence.shortage or evidence.companions:
         return None
     return ExitCause(Cause.OWN_FAILURE, f"It crashed with exit code {casualty.code}.")
@@ -298,6 +300,8 @@ def _describe_status(casualty: Casualty) -> str:
         return "Neither kubelet_evictions nor kube_node_status_condition says why it was evicted."
     if casualty.kind is ExitKind.UNCOUNTED_KILL:
         return "Its status says OOMKilled, but the node counted no kill."
+    if casualty.failed_liveness:
+        return "The kubelet restarted it after failed liveness probes."
     if casualty.code is None:
         return "No source gives its exit code."
     if casualty.kind is ExitKind.FAILED_PROBE:

@@ -5,7 +5,7 @@ A first query finds the few pods that have any.
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Final
 
@@ -14,9 +14,9 @@ import numpy as np
 from pipeline.collectors.incidents.cluster_series import ClusterSeries, ContainerName
 from pipeline.collectors.windows.counters import LATE_S, Grid
 from pipeline.collectors.windows.pod_history import CONTAINER_LABELS, pod_from_cluster_labels
-from pipeline.collectors.windows.survey import CPU, RESTARTS
+from pipeline.collectors.windows.survey import CPU, PROBES, RESTARTS
 from pipeline.collectors.workloads import PodName
-from pipeline.node_timeline import ExitReport, PodExit, ReportedStatus
+from pipeline.node_timeline import PROBE_DELAY_S, ExitReport, PodExit, ReportedStatus
 from pipeline.records import Series
 from pipeline.workload_names import WorkloadName
 
@@ -48,12 +48,29 @@ def read_exits(cluster: ClusterSeries) -> dict[PodName, list[PodExit]]:
     for node, locations in cluster.locations.items():
         for pod in {location.pod for location in locations}:
             reports[pod] |= {report for report in cluster.history.list_exit_reports(pod) if report.node == node}
+    failures = _read_liveness_failures(cluster, {pod for pod, _ in restarted})
     exits = defaultdict[PodName, list[PodExit]](list)
     for pod in sorted(reports):
         for pod_exit in merge_exits("/".join(pod), measured[pod], reports[pod], grid.seconds):
             if grid.start <= pod_exit.at < grid.end:
-                exits[pod].append(pod_exit._replace(memory_limit=_find_limit(cluster, pod, pod_exit, reports[pod])))
+                limit = _find_limit(cluster, pod, pod_exit, reports[pod])
+                failed_at = failures.get((pod, pod_exit.container), ())
+                has_failed = any(-PROBE_DELAY_S <= at - pod_exit.at <= grid.seconds for at in failed_at)
+                exits[pod].append(pod_exit._replace(memory_limit=limit, failed_liveness=has_failed))
     return exits
+
+
+def _read_liveness_failures(cluster: ClusterSeries, pods: Collection[PodName]) -> dict[ContainerName, list[float]]:
+    """Return the scrapes that showed new failures. The kubelet has no counter before the first one."""
+    if PROBES not in cluster.survey.series:
+        return {}
+    grid = cluster.grid
+    containers = cluster.read_containers("{0}", PROBES, pods, 'result="failed",probe_type="Liveness"', grid=grid)
+    failures = {}
+    for container, counters in containers.items():
+        new = [each.times[0] for each in counters if each.values[0] > 0 and each.times[0] > grid.start + LATE_S]
+        failures[container] = [*new, *(at for each in counters for at in each.times[1:][np.diff(each.values) > 0])]
+    return failures
 
 
 def _find_limit(cluster: ClusterSeries, pod: PodName, pod_exit: PodExit, reports: Iterable[ExitReport]) -> float:

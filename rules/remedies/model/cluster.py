@@ -209,7 +209,13 @@ class Cluster:
     def read_strategy(self, workload: str) -> Strategy:
         """Return how a workload's current pods are replaced."""
         spec = read_mapping(self.controller(workload), "spec")
-        return parse_strategy(workload, spec, len(self.pods_of(workload)))
+        return parse_strategy(workload, spec, self.count_desired(workload))
+
+    def count_desired(self, workload: str) -> int:
+        """Return the pods that a workload runs once its rollout has ended. Until then, old and new ones overlap."""
+        running = len(self.pods_of(workload))
+        desired = read_mapping(self.controller(workload), "spec").get("replicas")
+        return min(running, desired) if isinstance(desired, int) and desired > 0 else running
 
     def count_spread(self, workload: str) -> tuple[int, int]:
         """Return the numbers of nodes and of zones that run a workload's pods."""

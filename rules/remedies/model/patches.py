@@ -57,7 +57,7 @@ def list_container_operations(spec: Json, patch: Json) -> Iterator[Json]:
 
     Args:
         spec: The spec of the pod template, with the values that it should have.
-        patch: A patch for that spec, which says whose resources or variables to write.
+        patch: A patch for that spec, which says whose resources, probes or variables to write.
     """
     root = "/spec/template/spec"
     if "resources" in patch:
@@ -74,6 +74,8 @@ def list_container_operations(spec: Json, patch: Json) -> Iterator[Json]:
 def _list_field_operations(path: str, container: Json, patch: Json) -> Iterator[Json]:
     if "resources" in patch:
         yield {"op": "add", "path": f"{path}/resources", "value": read_mapping(container, "resources")}
+    if "livenessProbe" in patch:
+        yield {"op": "add", "path": f"{path}/livenessProbe", "value": read_mapping(container, "livenessProbe")}
     changed = _index_by_name(patch.get("env", []))
     for position, variable in enumerate(container.get("env") or ()):
         if variable["name"] in changed:

@@ -127,7 +127,7 @@ def stalls_rollout(before: Cluster, after: Cluster, workload: str) -> bool:
 
 def count_replicas(cluster: Cluster, workload: str) -> int:
     """Return the number of pods that a workload has after a rollout, or in its next run."""
-    running = len(cluster.pods_of(workload))
+    running = cluster.count_desired(workload)
     if not is_batch(workload):
         return running
     parallelism: int = read_job_spec(cluster, workload).get("parallelism") or 1
@@ -255,7 +255,7 @@ class _Rollout:
 
     def _update_rolling(self) -> bool:
         """Start and stop pods in rounds, within the limits of the update strategy."""
-        replicas = len(self.old)
+        replicas = min(len(self.old), self.cluster.count_desired(self.workload))
         surge, unavailable = self.cluster.read_strategy(self.workload)
         while len(self.new) < replicas or self.old:
             ready = len(self.new)

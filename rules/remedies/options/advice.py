@@ -5,6 +5,7 @@ from dataclasses import replace
 from typing import Final
 
 from diagnosis.problems.titles import advise_on_place, advise_on_service
+from diagnosis.proofs.changes import REVISION
 from featurestore.numeric.coincidence import happens_only_during, to_periods
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import ActionKind, Fact, FactKind, Replicas
@@ -17,6 +18,7 @@ from featurestore.records.findings import (
     OwnLoad,
     OwnMemory,
     SlowReplica,
+    SlowRollout,
     Subject,
     Unexplained,
     UnknownCause,
@@ -25,12 +27,13 @@ from featurestore.records.findings import (
 )
 from featurestore.records.incidents import ResourceKind, SharedResource
 from featurestore.records.shortage_wording import SHORTAGE_WORDING
-from pipeline.formats import format_bytes
+from pipeline.formats import format_bytes, format_duration
+from pipeline.times import format_time
 from pipeline.workload_names import FOREIGN_WORKLOAD
 from rules.remedies.drafts import Draft, Option
 from rules.remedies.model import autoscalers
 from rules.remedies.model.cluster import kind_of
-from rules.remedies.options import drain_node, raise_memory_limit
+from rules.remedies.options import drain_node, raise_memory_limit, reserve
 from rules.remedies.state import PlanState, join_names, list_victims, lost_seconds
 
 #: The kind, the title and the reason, by cause.
@@ -68,7 +71,7 @@ _ADVICE: Final = {
     ),
     Cause.ROLLOUT: (
         ActionKind.REVIEW_ROLLOUT,
-        "Review what the rollout of {victims} changed.",
+        "Undo the rollout of {victims}, or repair what it changed.",
         "After its warm-up, the new revision was slower than the old one on comparable nodes at a similar load.",
     ),
 }
@@ -92,7 +95,9 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
     if isinstance(worst, OwnMemory):
         return _advise_memory_request(state, worst)
     if isinstance(worst, MemoryLimit):
-        title = f"Raise the memory limit and the request of {worst.victim}, or find out why it needs more."
+        healthy = worst.healthy_memory or 0.0
+        above = f" to more than {format_bytes(healthy)}" if healthy > (worst.limit or 0.0) else ""
+        title = f"Raise the memory limit and the request of {worst.victim}{above}, or find out why it needs more."
         reason = raise_memory_limit.explain(worst)
         return Option(ActionKind.RAISE_LIMIT, title, Draft(state), {worst.subject: 1.0}, False, reason=reason)
     if isinstance(worst, OvercommittedNode) and worst.is_joint_start and worst.kind is ResourceKind.COMPUTE:
@@ -133,6 +138,8 @@ def _advise_by_cause(state: PlanState, findings: Sequence[Finding]) -> Option:
         topic += (worst.victim,)
     elif isinstance(worst, Unexplained) and len(list_victims(findings)) == 1:
         title = advise_on_service(worst.victim, None)
+    elif isinstance(worst, SlowRollout) and worst.revisions:
+        title = _advise_rollback(state, worst)
     elif isinstance(worst, SlowReplica) and worst.origin and not state.team:
         title = (
             f"Move the replicas of {{victims}} off {{nodes}}, where {_escape(worst.origin)}, or replace those nodes."
@@ -162,6 +169,15 @@ def _advise_by_cause(state: PlanState, findings: Sequence[Finding]) -> Option:
     return Option(
         kind, title, Draft(state), shares, is_predicted=False, reason=reason, is_dead_end=is_dead_end, topic=topic
     )
+
+
+def _advise_rollback(state: PlanState, finding: SlowRollout) -> str:
+    """Give no command, because only the owner knows whether the old revision can still read the data."""
+    slow = finding.revisions[-1]
+    steps = [each.values.get(REVISION) for each in state.findings.changes if each.target == finding.victim]
+    earlier = [old for old, new in filter(None, steps) if new == slow.revision]
+    target = f" to the revision {earlier[-1]}" if earlier else ""
+    return f"Roll back {{victims}}{target}, or repair what the rollout at {format_time(slow.start)} changed."
 
 
 def _join_suspects(names: Sequence[str]) -> str:
@@ -295,7 +311,11 @@ def _advise_memory_request(state: PlanState, finding: OwnMemory) -> Option:
     """Give no command, because the pod may leak, or no safe request was found."""
     usage = finding.usage
     assert usage is not None and usage.after is not None
-    peak = format_bytes(usage.after / usage.pods)
+    if reserve.is_leak(finding):
+        title = f"Fix the memory leak of {finding.victim}, and until then set a memory limit above its usual usage."
+        reason = f"It kept growing for {format_duration(usage.growth_s or 0.0)}, so no request would be enough."
+        return Option(ActionKind.REDUCE_USAGE, title, Draft(state), {finding.subject: 1.0}, False, reason=reason)
+    peak = format_bytes(max(usage.after / usage.pods, state.memory_peaks.get(finding.victim, 0.0)))
     title = f"Raise the memory request of {finding.victim} to more than {peak}, or find out why it grows."
     reason = "It needs more memory than its node has left, and the scheduler counts only its request."
     return Option(ActionKind.RAISE_REQUEST, title, Draft(state), {finding.subject: 1.0}, False, reason=reason)

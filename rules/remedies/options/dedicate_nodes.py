@@ -83,8 +83,9 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
     except Blocked:
         victim = separable[0].victim
         suffered = _select_separable(state.list_suffered_by(victim))
-        with suppress(Blocked):
-            return _dedicate(state, victim, [each.aggressor for each in suffered], suffered)
+        if not all(map(state.has_left_culprit, suffered)):
+            with suppress(Blocked):
+                return _dedicate(state, victim, [each.aggressor for each in suffered], suffered)
         raise
 
 
@@ -143,7 +144,8 @@ def _check_worth(state: PlanState, workload: str, findings: Sequence[NoisyNeighb
             f"no victim is {format_share(WINDOW_MIN_EFFECT)} slower over the whole period, which does not justify"
             f" {count_nodes(nodes)} more"
         )
-    if not warrants_nodes(findings):
+    felt = [finding for finding in findings if warrants_nodes([finding])]
+    if not felt or not _justifies_nodes(felt):
         raise Blocked("a finding with the severity info does not justify new nodes")
     is_large = nodes > max(_LARGE_SHARE * len(state.cluster.state.nodes), 2) and state.cluster.is_known
     if (state.load or is_large) and (account := state.findings.lost_time):

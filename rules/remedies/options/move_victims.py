@@ -23,6 +23,9 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option:
         if finding.reason == Reason.HEAVY_LOAD:
             rejected.append(f"the load of any other pod would slow {finding.victim} down as much")
             continue
+        if finding.victim != finding.aggressor and state.has_left_culprit(finding):
+            rejected.append(f"{finding.victim} has already left the nodes of {state.describe(finding.aggressor)}")
+            continue
         pairs = [each for each in state.list_suffered_by(finding.victim) if each.reason != Reason.HEAVY_LOAD]
         pairs = [each for each in pairs if each is finding or kind_of(each.aggressor) != "DaemonSet"]
         pairs = [each for each in pairs if each is finding or not state.is_foreign(each.aggressor)]

@@ -9,11 +9,13 @@ from typing import Final, NamedTuple
 from featurestore.records.finding_parts import ActionKind, WorstOccurrence
 from featurestore.records.findings import Finding, MemoryLimit, NoisyNeighbour, Subject
 from featurestore.records.incidents import SharedResource
+from pipeline.formats import format_bytes
 from rules.remedies import edits
 from rules.remedies.drafts import Draft, Option
 from rules.remedies.model.pod_cpu import Amounts, list_containers, read_amounts, read_running
 from rules.remedies.model.reservations import MEMORY, format_quantity, round_up_bytes
 from rules.remedies.options.own_limit import change_or_propose
+from rules.remedies.preceding_changes import find_preceding_change, name_change
 from rules.remedies.state import Blocked, PlanState, importance
 
 #: A killed container has not shown how much it needs, so its limit is multiplied by this.
@@ -23,6 +25,9 @@ _PAGE_TOLERANCE: Final = 0.01
 _MECHANISM: Final = (
     "The kernel kills a container at its memory limit, even if the node has memory left. The higher request makes"
     " the scheduler reserve what the container has used."
+)
+_UNKNOWN_NEED: Final = (
+    "The container was killed before it showed how much it needs, so this limit may still be too low."
 )
 REREADING_REASON: Final = "At its limit, the kernel drops its cached files, and it reads them from the disk again."
 REREADING_RISK: Final = "The metrics do not show how much memory it needs, so this limit may still be too low."
@@ -44,7 +49,10 @@ class Doubling(NamedTuple):
 
 
 def propose(state: PlanState, findings: Sequence[MemoryLimit]) -> Option:
-    """Raise the limit by half, and request the old limit. A request that equals the limit continues to do so."""
+    """Restore a limit that was just lowered, or else raise it by half. Request what the container has used.
+
+    Neither value is below the usage under an earlier limit. A request that equals the limit continues to do so.
+    """
     [finding] = findings
     workload = finding.victim
     if finding.limit is None or not state.cluster.has_manifest(workload):
@@ -53,12 +61,44 @@ def propose(state: PlanState, findings: Sequence[MemoryLimit]) -> Option:
     if len(killed) != 1:
         raise Blocked(f"the metrics do not show which of the present containers of {workload} was killed")
     [(container, old)] = killed
-    limit = round_up_bytes(_FACTOR * old.limit)
-    request = limit if old.request == old.limit else old.limit
-    build = partial(_build_option, workload, container, old, Amounts(request, limit))
+    healthy = max(finding.healthy_memory or 0.0, _read_container_peak(state, workload))
+    has_needed_more = healthy > (1 + _PAGE_TOLERANCE) * old.limit
+    limit: float = round_up_bytes(_FACTOR * (healthy if has_needed_more else old.limit))
+    cause, earlier_limit = _find_lowering(state, finding, container, old)
+    is_restored = earlier_limit > max(old.limit, healthy)
+    if is_restored:
+        limit = earlier_limit
+    request = min(round_up_bytes(healthy), limit) if has_needed_more else old.limit
+    new = Amounts(limit if old.request == old.limit else request, limit)
+    build = partial(_build_option, workload, container, old, new, lowered_by=cause if is_restored else "")
     option = change_or_propose(state, workload, build)
-    risk = "The container was killed before it showed how much it needs, so this limit may still be too low."
-    return replace(option, shares={finding.subject: 1.0}, reason=explain(finding), mechanism=_MECHANISM, risks=[risk])
+    reason = explain(finding)
+    if has_needed_more:
+        reason += f" Under an earlier limit, it used up to {format_bytes(healthy)}."
+    risks = [] if is_restored or has_needed_more else [_UNKNOWN_NEED]
+    return replace(option, shares={finding.subject: 1.0}, reason=reason, mechanism=_MECHANISM, risks=risks)
+
+
+def _read_container_peak(state: PlanState, workload: str) -> float:
+    """Return the peak of a workload's only container, or 0. The peak of a pod does not tell several apart."""
+    is_alone = len(read_running(state.next_pod(workload)["spec"])) == 1
+    return state.memory_peaks.get(workload, 0.0) if is_alone else 0.0
+
+
+def _find_lowering(state: PlanState, finding: MemoryLimit, container: str, present: Amounts) -> tuple[str, float]:
+    """Return what has lowered a container's limit just before the kills, and the earlier limit, or "" and 0."""
+    # Pods that keep being killed never become ready, so those of the earlier revision may still run.
+    running = [
+        each for pod in state.cluster.pods_of(finding.victim) for each in list_containers(pod.manifest["spec"])
+    ]
+    highest = max((read_amounts(each, MEMORY).limit for each in running if each["name"] == container), default=0.0)
+    if highest > present.limit:
+        return "its unfinished rollout", highest
+    change = find_preceding_change(state, finding, finding.victim)
+    if change is None or "memory_limit" not in change.values:
+        return "", 0.0
+    old, new = map(float, change.values["memory_limit"])  # These are the sums over the pod.
+    return name_change(change), present.limit + old - new
 
 
 def propose_for_rereading(state: PlanState, findings: Sequence[Finding]) -> Option | None:
@@ -99,7 +139,9 @@ def double_limit(state: PlanState, occurrence: WorstOccurrence) -> Doubling:
     old = memory[container]
     if not old.limit:
         raise Blocked(f"the memory limit of {culprit} is not that of one of its main containers")
-    return Doubling(container, old, Amounts(old.request + old.limit, 2 * old.limit))
+    peak = round_up_bytes(_read_container_peak(state, culprit))
+    request = max(old.request + old.limit, peak)
+    return Doubling(container, old, Amounts(request, max(2 * old.limit, request)))
 
 
 def has_room_for_cache(state: PlanState, occurrence: WorstOccurrence) -> bool:
@@ -114,7 +156,9 @@ def has_room_for_cache(state: PlanState, occurrence: WorstOccurrence) -> bool:
     return not limit or limit > (1 + _PAGE_TOLERANCE) * culprit.rereading_limit
 
 
-def _build_option(workload: str, container: str, old: Amounts, new: Amounts, draft: Draft) -> Option:
+def _build_option(
+    workload: str, container: str, old: Amounts, new: Amounts, draft: Draft, lowered_by: str = ""
+) -> Option:
     """Return the change with its title and cost. The caller says what it resolves, and why."""
     state = draft.state
     draft = edits.raise_memory_limit(draft, workload, container, new)
@@ -122,9 +166,12 @@ def _build_option(workload: str, container: str, old: Amounts, new: Amounts, dra
     subject = f"the container {container} of {workload}" if has_several else workload
     step = f"{format_quantity(old.limit)} → {format_quantity(new.limit)}"
     reserved = format_quantity((new.request - old.request) * state.count_pods(workload))
+    task = f"Raise the memory limit of {subject}"
+    if lowered_by:
+        task = f"Restore the memory limit of {subject}, which {lowered_by} lowered"
     return Option(
         ActionKind.RAISE_LIMIT,
-        f"Raise the memory limit of {subject}: {step}, with a request of {format_quantity(new.request)}.",
+        f"{task}: {step}, with a request of {format_quantity(new.request)}.",
         draft,
         shares={},
         is_predicted=False,

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from featurestore.records.finding_parts import ActionKind, WorstOccurrence
 from featurestore.records.findings import Finding, NoisyNeighbour, OvercommittedNode, OwnMemory, Subject
 from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentVictim, ResourceKind, SharedResource
+from pipeline.objects.workloads import is_batch
 from rules.remedies.drafts import Draft, Option
 from rules.remedies.edits import require_order, reserve_bytes
 from rules.remedies.model.errors import ErrorBoundary
@@ -20,10 +21,10 @@ from rules.remedies.model.rollout import roll_out
 from rules.remedies.state import Blocked, PlanState, join_names
 
 #: The samples miss the peak, so a request is this multiple of the highest one.
-_MARGIN: Final = 1.1
+MARGIN: Final = 1.1
 #: The kubelet also counts a container's logs, of which it keeps up to 50 MiB by default.
 _LOG_BYTES: Final = 50 * 2**20
-#: Memory that grew for this long until the node was full is taken for a leak.
+#: Memory that grew for this long until the node was full, without levelling off, is taken for a leak.
 _LEAK_S: Final = 1800
 
 
@@ -78,10 +79,16 @@ def _still_loses_cache(state: PlanState, pair: _Pair) -> bool:
 
 
 def is_leak(finding: Finding) -> bool:
-    """Return whether a neighbour's memory grew for a long time until its node was full."""
+    """Return whether a workload's memory kept growing for a long time, until its node was full."""
+    if isinstance(finding, OwnMemory):
+        return finding.usage is not None and _leaks(finding.usage)
     if not isinstance(finding, NoisyNeighbour) or finding.worst is None:
         return False
-    return finding.kind is ResourceKind.MEMORY and _leaks(finding.worst.culprit)
+    culprit = finding.worst.culprit
+    # Each run of batch work may grow until it ends.
+    earlier_peak = MARGIN * (finding.healthy_memory or 0.0) * culprit.pods
+    is_usual = is_batch(finding.aggressor) and earlier_peak > (culprit.after or 0.0)
+    return finding.kind is ResourceKind.MEMORY and _leaks(culprit) and not is_usual
 
 
 def propose_for_crowd(state: PlanState, findings: Sequence[OvercommittedNode]) -> Option | None:
@@ -93,7 +100,7 @@ def propose_for_crowd(state: PlanState, findings: Sequence[OvercommittedNode]) -
         name = member.workload
         if not state.is_foreign(name):
             peak = max((member.after or 0.0) / member.pods, state.memory_peaks.get(name, 0.0))
-            needs[name] = max(needs.get(name, 0.0), _MARGIN * peak)
+            needs[name] = max(needs.get(name, 0.0), MARGIN * peak)
             requests[name] = member.request and member.request / member.pods
     if not needs:
         return None
@@ -109,7 +116,7 @@ def request_peak(state: PlanState, workload: str, request: float, peak: float, r
 
     Its restart must not overfill a node of the `rivals`, which also exceed their requests, even after a near tie.
     """
-    option = _raise_requests(state, (), {workload: request}, {workload: _MARGIN * peak}, MEMORY)
+    option = _raise_requests(state, (), {workload: request}, {workload: MARGIN * peak}, MEMORY)
     if not state.cluster.has_manifest(workload):
         return option
     peaks = {**state.memory_peaks, workload: peak}
@@ -206,7 +213,7 @@ def _list_losses(state: PlanState, finding: Finding) -> Iterator[_Loss]:
 
 
 def _leaks(consumer: IncidentConsumer) -> bool:
-    return (consumer.growth_s or 0.0) >= _LEAK_S
+    return (consumer.growth_s or 0.0) >= _LEAK_S and not consumer.has_levelled_off
 
 
 def protect_victims(state: PlanState, findings: Sequence[Finding]) -> Option | None:
@@ -217,7 +224,7 @@ def protect_victims(state: PlanState, findings: Sequence[Finding]) -> Option | N
     losses = list_unprotected(state, findings)
     if not losses:
         return None
-    needs = {name: _MARGIN * max(loss.usage, state.memory_peaks.get(name, 0.0)) for name, loss in losses.items()}
+    needs = {name: MARGIN * max(loss.usage, state.memory_peaks.get(name, 0.0)) for name, loss in losses.items()}
     requests = {name: loss.request for name, loss in losses.items()}
     option = _raise_requests(state, (), requests, needs, MEMORY, optional=losses)
     raised = option.draft.changed_workloads
@@ -257,7 +264,7 @@ def _list_peaks(state: PlanState, pairs: Sequence[_Pair], resource: str) -> dict
 
 
 def _list_needs(state: PlanState, pairs: Sequence[_Pair], resource: str) -> dict[str, float]:
-    return {name: _MARGIN * peak for name, peak in _list_peaks(state, pairs, resource).items()}
+    return {name: MARGIN * peak for name, peak in _list_peaks(state, pairs, resource).items()}
 
 
 def _reserve(state: PlanState, pairs: Sequence[_Pair], needs: Mapping[str, float], resource: str) -> Option:
@@ -291,9 +298,9 @@ def _raise_requests(
             request = max(request, request_then or 0.0)  # An earlier action may have raised it.
         followed = state.find_followed_request(workload, resource, needs[workload])
         amount = min(followed or round_up_bytes(needs[workload]), limit or float("inf"))
-        if _MARGIN * request < needs[workload] and request < amount:
+        if MARGIN * request < needs[workload] and request < amount:
             try:
-                if _MARGIN * amount < needs[workload]:
+                if MARGIN * amount < needs[workload]:
                     raise Blocked(f"the {resource} limit of {workload} is below its peak")
                 draft = reserve_bytes(draft, workload, resource, amount)
             except Blocked as reason:

@@ -1,7 +1,7 @@
-"""Advise the culprit's owner to let it take less: fewer parallel pods or threads, a lower I/O rate, or a limit.
+"""Advise the culprit's owner to let it take less: fewer parallel pods or threads, a lower rate, or a limit.
 
-That takes something from the owner, so the option has no changes, and the rest of the plan does not count on it.
-If the field to set is known, the option proposes a patch for the owner to review.
+`restraint_table` has the advice for each resource. It takes something from the owner, so the option has no changes,
+and the rest of the plan does not count on it. If the field to set is known, the option proposes a patch to review.
 Each number follows from the room that the other pods leave on the node.
 """
 
@@ -15,7 +15,8 @@ from typing import Final, NamedTuple
 
 from featurestore.records.finding_parts import ActionKind, WorstOccurrence, count_spare_cpus
 from featurestore.records.findings import Finding, NoisyNeighbour, Subject
-from featurestore.records.incidents import ResourceKind, SharedResource
+from featurestore.records.incidents import IncidentConsumer, ResourceKind, SharedResource
+from featurestore.records.shortage_wording import SHORTAGE_WORDING
 from pipeline.formats import count_noun, format_bytes, format_cores, format_duration, format_share, format_two_digits
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
@@ -35,10 +36,12 @@ from rules.remedies.model.pod_cpu import (
     read_running,
     read_total,
 )
-from rules.remedies.model.reservations import MEMORY, format_quantity, round_down_bytes, round_up_bytes
+from rules.remedies.model.reservations import MEMORY, STORAGE, format_quantity, round_down_bytes, round_up_bytes
 from rules.remedies.model.schedules import read_interval, read_job_spec
 from rules.remedies.options import raise_memory_limit
-from rules.remedies.options.reserve import is_leak
+from rules.remedies.options.reserve import MARGIN, is_leak
+from rules.remedies.options.restraint_table import NETWORK, RESTRAINTS
+from rules.remedies.options.spread_culprit import Spreading, propose_spreading
 from rules.remedies.state import MIN_SHARE, Blocked, PlanState, is_cpu_wait, join_names
 
 #: Even with spare CPUs, a task sometimes waits.
@@ -49,6 +52,13 @@ _THREAD_CORES: Final = 1.05
 _DISK_TARGET: Final = 0.6
 #: A memory limit leaves this share of the node for the page cache and for the peaks of other pods.
 _SPARE_MEMORY: Final = 0.1
+#: The limit for a leak is this multiple of the healthy peak.
+_LEAK_ROOM: Final = 2.0
+#: The kubelet restarts a container without a growing delay only if it has run for this long.
+_BACKOFF_RESET_S: Final = 600
+#: Where the room for a culprit is unknown, its first limit is this share of what it used.
+_HALF: Final = 0.5
+_BANDWIDTH_ANNOTATIONS: Final = ("kubernetes.io/egress-bandwidth", "kubernetes.io/ingress-bandwidth")
 _THREAD_VARIABLES: Final = ("GOMAXPROCS", "OMP_NUM_THREADS", "RAYON_NUM_THREADS", "TOKIO_WORKER_THREADS")
 _COUNT: Final = re.compile("[1-9][0-9]{0,3}")
 _ADVISOR: Final = "colocation-advisor"
@@ -78,19 +88,23 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option | None:
         return None
     pairs = [each for each in findings if isinstance(each, NoisyNeighbour) and each.victim != each.aggressor]
     same_resource = [each for each in pairs if each.resource == worst.resource]
-    occurrence = next((each.worst for each in same_resource if each.worst), None)
     shares = {each.subject: 1.0 for each in same_resource}
     option = None
     if is_advisor(state, worst):
         option = _name_own_settings(state, findings)
     elif rereading := raise_memory_limit.find_rereading(findings):
         option = _end_rereading(state, *rereading)
-    elif occurrence and worst.resource == SharedResource.MEMORY:
-        option = _limit_memory(state, occurrence, shares, leaks=is_leak(worst))
-    elif occurrence and worst.resource == SharedResource.DISK:
-        option = _limit_io(state, occurrence, shares)
-    elif waiting := list(filter(is_cpu_wait, pairs)):
-        option = _restrain_cpu(state, waiting)
+    elif worst.resource in ("", SharedResource.CPU):
+        waiting = list(filter(is_cpu_wait, pairs))
+        if pairs and not waiting:
+            raise Blocked(
+                "its victims are not known to wait for a CPU, and no field limits caches or memory bandwidth"
+            )
+        option = _restrain_cpu(state, waiting) if waiting else None
+    elif same_resource:
+        finding = next((each for each in same_resource if each.worst), same_resource[0])
+        restrain = _SIZED_RESTRAINTS.get(worst.resource, _advise_from_table)
+        option = _spread_usage(state, finding, shares) or restrain(state, finding, shares)
     if option is None or not option.list_resolved(findings):
         return None
     if manager := find_manager(state.cluster.controller(worst.aggressor)):
@@ -109,6 +123,18 @@ def is_defect(state: PlanState, findings: Sequence[Finding]) -> bool:
     return is_leak(worst) or is_rereading or is_advisor(state, worst)
 
 
+def harms_any_neighbour(findings: Sequence[Finding]) -> bool:
+    """Return whether a culprit has used up a resource of its node, or loads a link that all its pods share."""
+    return any(each.incidents or each.resource == NETWORK for each in findings)
+
+
+def keeps_filling_disk(finding: Finding) -> bool:
+    """Return whether a culprit's files were still piling up when the disk was full, so that no request is enough."""
+    if not isinstance(finding, NoisyNeighbour) or finding.worst is None:
+        return False
+    return finding.resource == SharedResource.DISK_SPACE and not finding.worst.culprit.has_levelled_off
+
+
 def is_advisor(state: PlanState, finding: Finding) -> bool:
     """Return whether the culprit of a slowdown has the advisor's name or label, which any tenant can imitate."""
     culprit = finding.subject.aggressor
@@ -120,6 +146,46 @@ def is_advisor(state: PlanState, finding: Finding) -> bool:
 
 def _advise(state: PlanState, title: str, shares: Mapping[Subject, float], reason: str) -> Option:
     return Option(ActionKind.RESTRAIN, title, Draft(state), shares, is_predicted=False, reason=reason)
+
+
+def _advise_from_table(state: PlanState, finding: NoisyNeighbour, shares: Mapping[Subject, float]) -> Option:
+    """Advise the restraint of a finding's resource without a number."""
+    culprit = finding.aggressor
+    restraint = RESTRAINTS[finding.resource]
+    reason = f"The slowdown of {finding.victim} follows its {finding.resource} traffic."
+    if finding.worst:
+        shortage = f"{finding.worst.node} {SHORTAGE_WORDING[finding.resource].shortage}"
+        reason = f"{shortage} as {culprit} used more {SharedResource(finding.resource).label}."
+    option = _advise(state, f"Ask the owner of {culprit} to {restraint.task}.", shares, reason)
+    return replace(option, cost=restraint.cost, mechanism=restraint.condition)
+
+
+def _spread_usage(state: PlanState, finding: NoisyNeighbour, shares: Mapping[Subject, float]) -> Option | None:
+    """Spread a culprit if that at least halves its pods on the node. That only delays what keeps piling up."""
+    if finding.resource == SharedResource.DISK_SPACE or is_leak(finding):
+        return None
+    if finding.worst:
+        node, pods = finding.worst.node, finding.worst.culprit.pods
+    else:
+        counts = Counter(state.cluster.nodes_of(finding.aggressor))
+        node = max(finding.contention.nodes if finding.contention else (), key=counts.__getitem__, default="")
+        pods = counts[node]
+    spreading = propose_spreading(state, finding.aggressor, pods, pods // 2)
+    if spreading is None:
+        return None
+    option = _advise(
+        state, _name_spreading(finding.aggressor, spreading, pods), shares, f"{pods} of its pods ran on {node}."
+    )
+    return _add_spreading(option, spreading)
+
+
+def _name_spreading(culprit: str, spreading: Spreading, clumped: int) -> str:
+    return f"Ask the owner of {culprit} to spread its pods: {spreading.pods} on a node, instead of {clumped}."
+
+
+def _add_spreading(option: Option, spreading: Spreading) -> Option:
+    option = replace(option, cost="Its pods get new neighbours. Karpenter may add or keep nodes to honour the rule.")
+    return add_proposal(option, lambda: spreading.proposal)
 
 
 def _name_own_settings(state: PlanState, findings: Sequence[Finding]) -> Option:
@@ -135,7 +201,7 @@ def _name_own_settings(state: PlanState, findings: Sequence[Finding]) -> Option:
     return replace(option, cost="New slowdowns are found later.", losers="The advisor")
 
 
-def _add_proposal(option: Option, propose: Callable[[], edits.Proposal]) -> Option:
+def add_proposal(option: Option, propose: Callable[[], edits.Proposal]) -> Option:
     """Add a patch to the advice, or say why there is none. The advice holds either way."""
     try:
         with ErrorBoundary() as failure:
@@ -168,7 +234,7 @@ def _propose_limit(state: PlanState, culprit: str, resource: str, limit: float) 
         raise Blocked(f"the pods of {culprit} differ from its template")
     if 0 < present[name].limit <= limit:
         raise Blocked(f"its main container, {name}, already has such a limit")
-    propose = edits.propose_memory if resource == MEMORY else edits.propose_cpu
+    propose = {MEMORY: edits.propose_memory, STORAGE: edits.propose_storage}.get(resource, edits.propose_cpu)
     proposal = propose(state, culprit, name, Amounts(present[name].request, limit))
     if len(read_running(spec)) == 1:
         return proposal
@@ -187,7 +253,7 @@ def _end_rereading(state: PlanState, occurrence: WorstOccurrence, shares: Mappin
         _check_node_has_room(state, occurrence, old.limit)
     except Blocked as obstacle:
         return option.with_note(f"No value is advised, because {obstacle}.")
-    proposed = _add_proposal(option, partial(edits.propose_memory, state, culprit, container, new))
+    proposed = add_proposal(option, partial(edits.propose_memory, state, culprit, container, new))
     if not proposed.proposals:
         return proposed
     title += f" from {format_quantity(old.limit)}, at first to {format_quantity(new.limit)}."
@@ -202,40 +268,52 @@ def _check_node_has_room(state: PlanState, occurrence: WorstOccurrence, added_by
         raise Blocked(f"{occurrence.node} has too little unrequested memory for twice the limit")
 
 
-def _limit_memory(
-    state: PlanState, occurrence: WorstOccurrence, shares: Mapping[Subject, float], *, leaks: bool
-) -> Option:
+def _limit_memory(state: PlanState, finding: NoisyNeighbour, shares: Mapping[Subject, float]) -> Option:
+    occurrence = finding.worst
+    if occurrence is None:
+        return _advise_from_table(state, finding, shares)
     usage = occurrence.culprit
     culprit = usage.workload
+    leaks = is_leak(finding)
+    task = "let it use less memory, and"
     reason = f"{occurrence.node} ran out of memory."
     if leaks:
+        task = "fix its memory leak, and until then"
         reason = (
-            f"It grew for {format_duration(usage.growth_s or 0.0)} until the node was full. If that is a leak, no"
-            " request is enough, and moving it only changes the victims."
+            f"It kept growing for {format_duration(usage.growth_s or 0.0)} until the node was full. That is a defect:"
+            " no request is enough, and moving it only changes the victims."
         )
     try:
-        limit_bytes = _choose_memory_limit(state, occurrence)
+        limit_bytes = _choose_memory_limit(state, finding, occurrence)
     except Blocked as obstacle:
         if not leaks:
             raise
-        option = _advise(state, f"Ask the owner of {culprit} to stop its growth.", shares, reason)
+        option = _advise(state, f"Ask the owner of {culprit} to fix its memory leak.", shares, reason)
         return option.with_note(f"No limit is advised, because {obstacle}.")
     limit = format_quantity(limit_bytes)
-    task = "stop its growth" if leaks else "let it use less memory"
-    title = (
-        f"Ask the owner of {culprit} to {task}, and to set a memory limit of {limit}{_name_scope(state, culprit)}."
-    )
+    title = f"Ask the owner of {culprit} to {task} to set a memory limit of {limit}{_name_scope(state, culprit)}."
     reason += f" One of its pods reached {format_bytes((usage.after or 0.0) / usage.pods)}."
+    if leaks and (rate := _measure_growth_rate(usage)):
+        lifetime_s = (limit_bytes - (usage.before or 0.0) / usage.pods) / rate
+        title += f" It would then restart about every {format_duration(lifetime_s)}."
     cost = f"Whenever it needs more than {limit}, {culprit} is killed instead of its neighbours."
     option = replace(_advise(state, title, shares, reason), cost=cost, losers=f"{culprit}: killed at its limit")
-    option = _add_proposal(option, partial(_propose_limit, state, culprit, MEMORY, limit_bytes))
+    option = add_proposal(option, partial(_propose_limit, state, culprit, MEMORY, limit_bytes))
     if not usage.request:
         return option.with_note("Set a memory request too, even one of 0, or Kubernetes requests the whole limit.")
     return option
 
 
-def _choose_memory_limit(state: PlanState, occurrence: WorstOccurrence) -> float:
-    """Return the limit for one pod. The node was full at the culprit's usage, so the room is a little less."""
+def _measure_growth_rate(usage: IncidentConsumer) -> float:
+    """Return the bytes that one pod added in a second."""
+    return ((usage.after or 0.0) - (usage.before or 0.0)) / usage.pods / (usage.growth_s or math.inf)
+
+
+def _choose_memory_limit(state: PlanState, finding: NoisyNeighbour, occurrence: WorstOccurrence) -> float:
+    """Return the limit for one pod. The node was full at the culprit's usage, so the room is a little less.
+
+    A leak would fill any room, so its limit follows from its healthy peak instead.
+    """
     usage = occurrence.culprit
     culprit = usage.workload
     _check_not_critical(state, culprit)
@@ -244,9 +322,13 @@ def _choose_memory_limit(state: PlanState, occurrence: WorstOccurrence) -> float
         raise Blocked(f"the metrics do not show how much memory is left for {culprit}")
     request, present_limit = read_total(state.next_pod(culprit)["spec"], MEMORY)
     growth = usage.after - (usage.before or 0.0)
-    room = usage.after - min(_SPARE_MEMORY * occurrence.capacity, growth / 2)
-    needed = max(usage.request or 0.0, usage.before or 0.0) / usage.pods
-    limit = max(round_down_bytes(room / usage.pods), round_up_bytes(needed), request)
+    limit: float = round_down_bytes((usage.after - min(_SPARE_MEMORY * occurrence.capacity, growth / 2)) / usage.pods)
+    healthy = max(finding.healthy_memory or 0.0, (usage.before or 0.0) / usage.pods)
+    if is_leak(finding):
+        lasting = healthy + _BACKOFF_RESET_S * _measure_growth_rate(usage)
+        limit = min(limit, round_up_bytes(max(_LEAK_ROOM * healthy, lasting)))
+    needed = max((usage.request or 0.0) / usage.pods, MARGIN * healthy)
+    limit = max(limit, round_up_bytes(needed), request)
     if not 0 < limit * usage.pods < usage.after:
         raise Blocked(f"a limit that helps would be below the request or the usual memory of {culprit}")
     if 0 < present_limit <= limit:
@@ -254,21 +336,107 @@ def _choose_memory_limit(state: PlanState, occurrence: WorstOccurrence) -> float
     return limit
 
 
-def _limit_io(state: PlanState, occurrence: WorstOccurrence, shares: Mapping[Subject, float]) -> Option | None:
-    usage = occurrence.culprit
-    culprit = usage.workload
-    room = _DISK_TARGET - (1 - usage.share)
-    if not usage.bytes_per_s or room < MIN_SHARE:
+def _limit_io(state: PlanState, finding: NoisyNeighbour, shares: Mapping[Subject, float]) -> Option | None:
+    culprit = finding.aggressor
+    option = _advise_from_table(state, finding, shares)
+    usage = finding.worst.culprit if finding.worst else None
+    room = _DISK_TARGET - (1 - usage.share) if usage else _DISK_TARGET
+    if room < MIN_SHARE:
         return None
     _check_may_slow_down(state, culprit)
+    if not (finding.worst and usage and usage.bytes_per_s):
+        return option
     stretch = usage.share / room
     rate = format_bytes(usage.bytes_per_s / stretch)
     title = f"Ask the owner of {culprit} to read and write at most {rate}/s on a node, or to use another disk."
-    reason = (
-        f"At {format_bytes(usage.bytes_per_s)}/s, it saturated the disk of {occurrence.node}. Kubernetes cannot limit"
-        " I/O, so this needs a rate limit or less parallelism in the program."
+    reason = f"Its I/O of {format_bytes(usage.bytes_per_s)}/s saturated the disk of {finding.worst.node}."
+    return _add_cost(replace(option, title=title, reason=reason), culprit, stretch)
+
+
+def _limit_storage(state: PlanState, finding: NoisyNeighbour, shares: Mapping[Subject, float]) -> Option:
+    """Advise a volume, and a limit at which the culprit would have been evicted well before the disk was full."""
+    culprit = finding.aggressor
+    option = _advise_from_table(state, finding, shares)
+    spec = state.next_pod(culprit)["spec"]
+    on_disk = [
+        each["name"]
+        for each in spec.get("volumes") or ()
+        if "emptyDir" in each and read_mapping(each, "emptyDir").get("medium") != "Memory"
+    ]
+    task = f"move its emptyDir {join_names(on_disk)} to" if on_disk else "write fewer logs and files, or keep them on"
+    title = f"Ask the owner of {culprit} to {task} a persistent volume"
+    usage = finding.worst.culprit if finding.worst else None
+    try:
+        _check_not_critical(state, culprit)  # The kubelet evicts no critical pod, even above its limit.
+        if usage is None or not usage.after:
+            raise Blocked(f"the metrics do not show how much {culprit} wrote")
+        request, present_limit = read_total(spec, STORAGE)
+        limit = max(round_down_bytes(_HALF * usage.after / usage.pods), request)
+        if not 0 < limit * usage.pods < usage.after or 0 < present_limit <= limit:
+            raise Blocked(f"the request or the present limit of {culprit} leaves no value that helps")
+    except Blocked as obstacle:
+        option = replace(option, title=f"{title}.", cost="A volume has a price.")
+        return option.with_note(f"No limit is advised, because {obstacle}.")
+    option = replace(
+        option,
+        title=f"{title}, or to set an {STORAGE} limit of {format_quantity(limit)}.",
+        reason=f"{option.reason} One of its pods wrote {format_bytes(usage.after / usage.pods)}.",
+        risks=["Only its writes were measured. Check that the files that it needs fit into this limit."],
+        losers=f"{culprit}: evicted at its limit",
     )
-    return _add_cost(_advise(state, title, shares, reason), culprit, stretch)
+    return add_proposal(option, partial(_propose_limit, state, culprit, STORAGE, limit))
+
+
+def _limit_bandwidth(state: PlanState, finding: NoisyNeighbour, shares: Mapping[Subject, float]) -> Option:
+    """Halve the culprit's traffic. The capacity of the link is unknown, so that is only a first value."""
+    culprit = finding.aggressor
+    _check_may_slow_down(state, culprit)
+    option = _advise_from_table(state, finding, shares)
+    if finding.contention is None or not finding.contention.bytes_per_s:
+        return option
+    megabits = max(round(float(f"{_HALF * 8e-6 * finding.contention.bytes_per_s:.2g}")), 1)
+    title = f"Ask the owner of {culprit} to limit the bandwidth of each pod, at first to {megabits:,} Mbit/s."
+    option = _add_cost(replace(option, title=title), culprit, 1 / _HALF)
+    option = replace(
+        option, risks=[*option.risks, "Each direction gets this limit, but only their sum was measured."]
+    )
+
+    def propose_patch() -> edits.Proposal:
+        if state.next_pod(culprit)["spec"].get("hostNetwork"):
+            raise Blocked(f"{culprit} uses the network of its node, which the annotations do not limit")
+        if _has_bandwidth_limit(state, culprit):
+            raise Blocked(f"{culprit} already has a bandwidth annotation; lower it, or check the network plugin")
+        return edits.propose_annotations(state, culprit, dict.fromkeys(_BANDWIDTH_ANNOTATIONS, f"{megabits}M"))
+
+    return add_proposal(option, propose_patch)
+
+
+def _has_bandwidth_limit(state: PlanState, culprit: str) -> bool:
+    annotations = read_mapping(state.cluster.template(culprit), "metadata", "annotations")
+    return not annotations.keys().isdisjoint(_BANDWIDTH_ANNOTATIONS)
+
+
+#: The resources whose restraint has a number. That of the CPU also needs the waiting of all victims.
+_SIZED_RESTRAINTS: Final[
+    Mapping[str, Callable[[PlanState, NoisyNeighbour, Mapping[Subject, float]], Option | None]]
+] = {
+    SharedResource.MEMORY: _limit_memory,
+    SharedResource.DISK: _limit_io,
+    SharedResource.DISK_SPACE: _limit_storage,
+    NETWORK: _limit_bandwidth,
+}
+
+
+def find_storage_limit(state: PlanState, finding: NoisyNeighbour) -> str:
+    """Return the limit of ephemeral storage at which the culprit could not have filled the disk, or ""."""
+    if finding.resource != SharedResource.DISK_SPACE or finding.worst is None:
+        return ""
+    usage = finding.worst.culprit
+    limit = read_total(state.next_pod(finding.aggressor)["spec"], STORAGE).limit
+    is_effective = 0 < limit * usage.pods <= _HALF * (usage.after or 0.0) and not _is_critical(
+        state, finding.aggressor
+    )
+    return f"an {STORAGE} limit of {format_quantity(limit)}" if is_effective else ""
 
 
 def _restrain_cpu(state: PlanState, waiting: Sequence[NoisyNeighbour]) -> Option | None:
@@ -279,6 +447,9 @@ def _restrain_cpu(state: PlanState, waiting: Sequence[NoisyNeighbour]) -> Option
         return None
     measured_room = load.room
     load = _keep_room(state, waiting, load)
+    if spreading := propose_spreading(state, culprit, load.pods, math.floor(load.room * load.pods / load.cores)):
+        title = _name_spreading(culprit, spreading, load.pods)
+        return _add_spreading(_advise_less_cpu(state, waiting, title, load, measured_room, _MAX_RELIEF), spreading)
     _check_may_slow_down(state, culprit)
     if load.cores <= _THREAD_CORES * load.pods * state.request_of(culprit):
         raise Blocked(f"{culprit} uses no more CPU than it requests")
@@ -301,7 +472,7 @@ def _restrain_cpu(state: PlanState, waiting: Sequence[NoisyNeighbour]) -> Option
         mechanism = "A limit helps only for the share of the time in which it throttles."
     option = _advise_less_cpu(state, waiting, f"Ask the owner of {culprit} to {task}.", load, measured_room, relief)
     option = _add_cost(replace(option, mechanism=mechanism), culprit, load.cores / cores)
-    return _add_proposal(option, propose_patch) if propose_patch else option
+    return add_proposal(option, propose_patch) if propose_patch else option
 
 
 def _advise_less_cpu(
@@ -485,9 +656,13 @@ def _check_limit_stays(state: PlanState, culprit: str, resource: str) -> None:
         raise Blocked(f"a VerticalPodAutoscaler would change the limit of {culprit}")
 
 
-def _check_not_critical(state: PlanState, culprit: str) -> None:
+def _is_critical(state: PlanState, culprit: str) -> bool:
     priority_class = state.next_pod(culprit)["spec"].get("priorityClassName") or ""
-    if priority_class.startswith("system-") or WorkloadName.parse(culprit).namespace == "kube-system":
+    return priority_class.startswith("system-") or WorkloadName.parse(culprit).namespace == "kube-system"
+
+
+def _check_not_critical(state: PlanState, culprit: str) -> None:
+    if _is_critical(state, culprit):
         raise Blocked(f"{culprit} is a system component")
 
 

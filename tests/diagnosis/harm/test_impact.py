@@ -111,6 +111,12 @@ def test_waiting_is_never_critical_and_batch_work_is_expected_to_wait(victim: st
     assert (problem.severity, problem.impact) == (severity, pytest.approx(3))
 
 
+@pytest.mark.parametrize(("cores", "severity"), [(0.01, "info"), (0.1, "warning")])
+def test_waiting_for_a_small_share_of_the_time_only_informs(cores: float, severity: str) -> None:
+    """The pod waits for 3 % or 30 % of the time."""
+    assert rate(MinuteLoss(cores=cores).starve(PAIR, range(-60, 0), wait_per_cpu_s=3), PAIR) == severity
+
+
 def test_waiting_only_informs_if_the_measured_latency_did_not_rise() -> None:
     assert rate(MinuteLoss().starve(PAIR, range(-60, 0), wait_per_cpu_s=3, has_latency=True), PAIR) == "info"
 

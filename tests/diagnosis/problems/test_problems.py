@@ -6,8 +6,19 @@ import pytest
 from msgspec.structs import replace
 
 from diagnosis.problems.grouping import add_problems, join_findings, link_actions
-from featurestore.records.finding_parts import Action, ActionKind, Change, Fact, FactKind, Severity, SlowRevision
+from featurestore.records.finding_parts import (
+    Action,
+    ActionKind,
+    Change,
+    Fact,
+    FactKind,
+    FindingState,
+    Severity,
+    SlowRevision,
+)
 from featurestore.records.findings import (
+    CpuLimit,
+    Crowding,
     Dependency,
     Findings,
     NoisyNeighbour,
@@ -137,3 +148,16 @@ def test_a_culprit_that_is_slow_only_in_its_own_incidents_has_one_problem() -> N
     own = Unexplained(victim=HOG, periods=during(0))
     [problem] = group(PAIR, own, shortage=shortage)
     assert problem.consequences == [own.id]
+
+
+@pytest.mark.parametrize(("hours", "count"), [((3,), 1), ((6,), 2)])
+def test_load_that_hurts_only_at_a_cpu_limit_belongs_to_that_problem(hours: tuple[int], count: int) -> None:
+    followers = [kind(victim=WEB, periods=during(*hours)) for kind in (OwnLoad, Crowding)]
+    problems = group(*followers, CpuLimit(victim=WEB, periods=during(3)))
+    assert "cpu_limit" in [each.cause for each in problems]
+    assert len(problems) == count  # Without the limit, the busy cluster joins the own load.
+
+
+def test_a_problem_with_one_victim_fixed_and_another_harmed_is_partly_fixed() -> None:
+    [problem] = group(replace(PAIR, state=FindingState.FIXED, needs_action=False), replace(PAIR, victim="db"))
+    assert problem.state is FindingState.PARTLY_FIXED

@@ -463,3 +463,11 @@ def test_steal_keeps_its_cause_when_a_burst_follows_at_once() -> None:
     hog[P.CPU][84:90] = 7.5
     slow_down(web)
     assert [each.cause for each in find_incidents(node.build())] == ["node", "neighbour"]
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_a_restart_names_the_liveness_probe_only_if_it_failed(has_failed: bool) -> None:
+    node, web, _ = sketch()
+    node.end(web, 82, ReportedStatus.RESTARTED, 137)
+    node.exits[0] = node.exits[0]._replace(failed_liveness=has_failed)
+    assert ("failed liveness probes" in explain(node).reason) == has_failed

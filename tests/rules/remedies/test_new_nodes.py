@@ -56,7 +56,7 @@ def test_only_the_main_cause_of_delay_gets_a_large_pool(other_loss_s: float, get
 def test_tiny_workloads_get_no_nodes() -> None:
     action = plan(replace(FINDINGS, cpu_usage=[usage(HOG, 0.019), usage(WEB, 0.05)]))
     assert not action.changes
-    assert "19m" in action.rejected[-1]
+    assert any("19m" in reason for reason in action.rejected)
 
 
 def test_a_cheaper_step_is_named_if_the_contention_is_unknown() -> None:

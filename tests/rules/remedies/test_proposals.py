@@ -98,7 +98,10 @@ def test_a_memory_limit_does_not_become_the_request() -> None:
     leak = build_kill(culprits=[IncidentConsumer(HOG, 1.0, GIB, 5 * GIB, 0.0, growth_s=1800)])
     leak = replace(leak, plot=IncidentPlot([], {}, 8 * GIB, []))
     action = restrain(Findings(findings=list(list_incident_findings([leak]))), workload(HOG, ["n1"]))
-    resources = {"requests": {"memory": "0Mi"}, "limits": {"memory": "4Gi"}}  # 5 GiB, less a tenth of 8, rounded down
+    resources = {
+        "requests": {"memory": "0Mi"},
+        "limits": {"memory": "2560Mi"},
+    }  # The usual 1 GiB, and 10 min of growth
     assert read_containers(action) == [{"name": "app", "resources": resources}]
 
 

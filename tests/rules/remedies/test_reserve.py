@@ -110,18 +110,20 @@ def test_requests_that_fit_on_one_node_protect_no_cache() -> None:
     assert "page cache" in action.notes[0]
 
 
-@pytest.mark.parametrize(("request_", "limit"), [("1Gi", "4Gi"), ("4500Mi", "4500Mi")])
-def test_the_limit_for_a_leak_leaves_room_and_is_not_below_the_request(request_: str, limit: str) -> None:
-    """The node was full at 5 GiB. A tenth of the node less is 4.2 GiB."""
-    leak = build_kill(culprits=[replace(KILL.culprits[0], growth_s=1800)], plot=IncidentPlot([], {}, 8 * GIB, []))
+@pytest.mark.parametrize(("request_", "limit", "life"), [("1Gi", "2Gi", "60 min"), ("4Gi", "4Gi", "3 h")])
+def test_the_limit_for_a_leak_follows_the_healthy_usage_and_the_request(request_: str, limit: str, life: str) -> None:
+    """The pod grew from 1 GiB to 5 GiB in four hours."""
+    culprit = replace(KILL.culprits[0], growth_s=4 * 3600)
+    leak = build_kill(culprits=[culprit], plot=IncidentPlot([], {}, 8 * GIB, []))
     action, _ = plan(leak, sized(WEB, "n1"), sized(HOG, "n1", requests=request_))
-    assert action.title.endswith(f"memory limit of {limit}.")
+    assert action.title.endswith(f"memory limit of {limit}. It would then restart about every {life}.")
     assert "killed instead of its neighbours" in action.cost
 
 
 def test_storage_requests_include_logs_and_have_no_command_without_the_api() -> None:
     pairs = list_incident_findings([build_kill(resource=SharedResource.DISK_SPACE)])
-    [action] = add_plan(Findings(findings=list(pairs), nodes=["n1"])).plan
+    restraint, action = add_plan(Findings(findings=list(pairs), nodes=["n1"])).plan
+    assert "persistent volume" in restraint.title  # The files keep piling up, whatever is requested.
     assert action.title == "Request ephemeral-storage: 3584Mi for shop/web and 6Gi for batch/hog."
     assert list_settings(action) == ["", ""]
 
@@ -133,7 +135,8 @@ def test_without_manifests_a_victim_of_two_culprits_is_raised_once() -> None:
 
 
 def test_without_the_api_no_request_exceeds_the_node_of_the_incident() -> None:
-    action, protection = plan(build_kill(plot=IncidentPlot([], {}, 5.25 * GIB, [])))
+    restraint, action, protection = plan(build_kill(plot=IncidentPlot([], {}, 5.25 * GIB, [])))
+    assert restraint.kind == "restrain"
     assert protection.title == "Request memory: 3584Mi for shop/web."
     assert action.kind == "separate"
     assert "would need 5632Mi, and the largest known node has 5376Mi" in action.rejected[0]
