@@ -33,6 +33,8 @@ COPY featurestore featurestore
 COPY diagnosis diagnosis
 COPY rules rules
 COPY jobs jobs
+COPY deploy/chart deploy/chart
+COPY dashboards dashboards
 RUN /opt/installer/bin/pip --python /opt/colocate/bin/python install --no-cache-dir --no-compile --no-deps --root /application .
 
 # Deleting files makes an image smaller only if what remains is copied into a new one.

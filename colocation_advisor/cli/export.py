@@ -1,5 +1,7 @@
 """The commands ``export`` and ``sql``, which open the stored history to other programs and to analysts."""
 
+import os
+import shutil
 import sys
 import tempfile
 from pathlib import Path
@@ -18,11 +20,21 @@ if TYPE_CHECKING:
 
     from pipeline.records import Period
 
-_export = typer.Typer(help="Export the stored history.", no_args_is_help=True)
+_export = typer.Typer(help="Export the history, or the chart and the dashboards.", no_args_is_help=True)
 
 #: Output columns, with one row per written file.
 PARQUET_COLUMNS = ("file", "rows")
 DUCKDB_COLUMNS = ("view", "rows")
+SETUP_COLUMNS = ("path", "content")
+
+#: In the repository, this directory holds links to the sources. The wheel has their contents.
+_SETUP_FILES = Path(__file__).parents[1] / "setup_files"
+_SETUP_CONTENTS = {
+    "chart": "Helm chart, with its custom resource definitions",
+    "grafana/boards": "Grafana dashboards",
+    "grafana/provisioning": "Grafana provisioning for the dashboards and their data source",
+    "prometheus/rules.yaml": "Prometheus alert rules",
+}
 
 _Since = Annotated[
     str | None,
@@ -122,6 +134,29 @@ def duckdb(
     counts = export_duckdb(Store(settings.store.path, settings.store.deadline), file, _parse_span(since, until))
     rows = [{"view": name, "rows": count} for name, count in counts.items()]
     typer.echo(render_rows(DUCKDB_COLUMNS, rows, output), nl=False)
+
+
+@_export.command()
+def setup(
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="new or empty directory")],
+    output: Output = Format.table,
+) -> None:
+    """Write the Helm chart, the Grafana dashboards and the alert rules.
+
+    The files match the installed version. The command overwrites nothing, so use a new directory after an upgrade.
+    """
+    try:
+        if directory.exists() and any(directory.iterdir()):
+            raise BadInput(f"{directory}: is not empty; choose a new directory")
+        for folder, _, names in os.walk(_SETUP_FILES, followlinks=True):
+            target = directory / Path(folder).relative_to(_SETUP_FILES)
+            target.mkdir(parents=True, exist_ok=True)
+            for name in names:  # Unlike copytree, this does not copy the permissions of a read-only installation.
+                shutil.copyfile(Path(folder, name), target / name)
+    except OSError as error:
+        raise BadInput(f"{directory}: cannot be written: {error.strerror}") from None
+    rows = [{"path": str(directory / path), "content": content} for path, content in _SETUP_CONTENTS.items()]
+    typer.echo(render_rows(SETUP_COLUMNS, rows, output), nl=False)
 
 
 def sql(

@@ -75,6 +75,7 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
     "trial reset": ("trial reset", "trial reset --cluster edge --namespace shop"),
     "export parquet": ("export parquet tables", "export parquet tables --cluster edge --since 2026-05-01T00:00:00Z"),
     "export duckdb": ("export duckdb views.duckdb", "export duckdb views.duckdb --since 24h"),
+    "export setup": ("export setup setup", "export setup setup -o json"),
     "sql": ("sql 'FROM findings'", "sql 'SELECT node, count(*) FROM windows GROUP BY node' --since 24h -o csv"),
     "streams plan": ("streams plan -f job.yaml", "streams plan -f job.yaml --nodes nodes.json -o json"),
     "streams submit": (

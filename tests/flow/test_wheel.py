@@ -15,6 +15,9 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from tests.support.fake_cluster import fake_cluster
+from tests.support.renderers import find_program
+
 pytestmark = pytest.mark.wheel
 
 PACKAGES = ("colocation_advisor", "pipeline", "featurestore", "diagnosis", "rules", "jobs")
@@ -114,12 +117,42 @@ def test_invalid_setting_prints_one_line(installed: Path, tmp_path: Path) -> Non
     assert "store.paht" in result.stderr
 
 
+def read_files(directory: Path) -> dict[Path, bytes]:
+    return {path.relative_to(directory): path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+def test_exported_setup_equals_its_sources_and_renders(installed: Path, repository: Path, tmp_path: Path) -> None:
+    run(installed / "colocate", "export", "setup", "new/setup", cwd=tmp_path)
+    setup = tmp_path / "new/setup"
+    assert read_files(setup / "chart") == read_files(repository / "deploy/chart")
+    assert read_files(setup / "grafana") == read_files(repository / "dashboards/grafana")
+    assert (setup / "prometheus/rules.yaml").read_text() == (
+        repository / "dashboards/prometheus/rules.yaml"
+    ).read_text()
+    run(installed / "colocate", "export", "setup", setup, cwd=tmp_path, code=2)
+    manifests = run(
+        find_program("helm"), "template", "x", "chart", "--include-crds", "--kube-version=1.33", cwd=setup
+    )
+    assert "kind: CustomResourceDefinition" in manifests
+    assert "kind: StatefulSet" in manifests
+
+
+@pytest.mark.slow
+def test_collects_learns_and_reads_features(installed: Path, tmp_path: Path) -> None:
+    with fake_cluster(tmp_path, records=300):
+        run(installed / "colocate", "collect", cwd=tmp_path)
+    run(installed / "colocate", "learn", cwd=tmp_path)
+    script = "import colocation_advisor as c; print(len(c.FeatureStore().read('activation_features')))"
+    assert run(installed / "python", "-c", script, cwd=tmp_path) == "300\n"
+
+
 @pytest.mark.slow
 def test_examples_of_the_python_api_run(installed: Path, wheel: Path, tmp_path: Path) -> None:
     script = """if True:
         import doctest, colocation_advisor as api
         runner = doctest.DocTestRunner()
-        for name in ("scan", "analyze", "recommend", "NoisyNeighbourModel", "FunctionInterferenceModel"):
+        classes = ("NoisyNeighbourModel", "FunctionInterferenceModel", "FeatureStore")
+        for name in ("scan", "analyze", "recommend", *classes):
             example = doctest.DocTestParser().get_doctest(getattr(api, name).__doc__, {}, name, None, None)
             assert runner.run(example).attempted
         raise SystemExit(runner.failures)

@@ -113,6 +113,7 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
     "trial stop": _TRIAL_FIELDS,
     "trial reset": _TRIAL_FIELDS,
     "export parquet": {"": export.PARQUET_COLUMNS},
+    "export setup": {"": export.SETUP_COLUMNS},
     "export duckdb": {"": export.DUCKDB_COLUMNS},
     "sql": {"": "The fields are the columns of the query; see [the views](../how-to/query.md)."},
     "streams submit": {"": "The fields are those of `colocate streams plan`."},
