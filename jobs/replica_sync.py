@@ -27,7 +27,7 @@ from jobs.runtime.digest_headers import REPLICATION_PREFIX
 from jobs.runtime.status_files import WriterStatus
 from pipeline.clients.http_helpers import is_header_safe
 from pipeline.errors import BadInput, ColocationError, TemporaryError
-from pipeline.file_io import atomic_write
+from pipeline.file_io import atomic_write, read_text
 
 _log = structlog.get_logger(__name__)
 
@@ -211,9 +211,9 @@ def _authorization(settings: ReplicaSettings) -> dict[str, str]:
         return {}
     where = f"replica.token_file: {settings.token_file}"
     try:
-        token = settings.token_file.read_text(encoding="utf-8").strip()
-    except (OSError, UnicodeDecodeError) as error:
-        raise BadInput(f"{where}: {error}") from None
+        token = read_text(settings.token_file).strip()
+    except BadInput as error:
+        raise BadInput(f"replica.token_file: {error}") from None
     if not is_header_safe(token):
         raise BadInput(f"{where}: must be a single line of printable ASCII characters")
     return {"Authorization": f"Bearer {token}"} if token else {}

@@ -1,12 +1,14 @@
 """File helpers: bounded reading of user input, and atomic writes."""
 
+import gzip
+import json
 import os
 import select
 import stat
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from io import FileIO
+from io import FileIO, TextIOWrapper
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -48,14 +50,14 @@ def atomic_write(path: Path, *, sync: bool = False) -> Iterator[BinaryIO]:
 
 
 def read_text(file: Path, max_bytes: int | None = None) -> str:
-    """Read a file, pipe or device as UTF-8, removing a byte order mark and normalising line endings.
+    """Read a file, pipe or device with `decode_text`.
 
     Args:
         file: Path to read.
         max_bytes: Size limit. By default, only pipes and devices are limited, to `MAX_STREAM_BYTES`.
 
     Raises:
-        BadInput: If the input is unreadable, too large or not UTF-8.
+        BadInput: If the input is unreadable, too large or not text.
     """
     # Without this flag, opening a named pipe waits for a writer forever. Windows neither has nor needs it.
     non_blocking = getattr(os, "O_NONBLOCK", 0)
@@ -68,7 +70,7 @@ def read_text(file: Path, max_bytes: int | None = None) -> str:
                     first = _read_first_byte(file, stream)
                 os.set_blocking(stream.fileno(), True)
             limit = max_bytes if max_bytes is not None or stat.S_ISREG(mode) else MAX_STREAM_BYTES
-            return _decode(str(file), _read_all(str(file), stream, limit, first))
+            return decode_text(str(file), _read_all(str(file), stream, limit, first))
     except OSError as error:
         raise BadInput(f"{file}: {error.strerror}") from None
 
@@ -76,7 +78,7 @@ def read_text(file: Path, max_bytes: int | None = None) -> str:
 def read_stdin() -> str:
     """Read standard input in the same way as `read_text` reads a file."""
     try:
-        return _decode(
+        return decode_text(
             "standard input", _read_all("standard input", FileIO(sys.stdin.fileno(), closefd=False), MAX_STREAM_BYTES)
         )
     except OSError as error:
@@ -108,8 +110,30 @@ def _read_all(name: str, stream: FileIO, limit: int | None, first: bytes = b"") 
     return b"".join(chunks)
 
 
-def _decode(name: str, content: bytes) -> str:
+def decode_text(name: str, content: bytes) -> str:
+    """Decode UTF-8, UTF-16 or UTF-32, and normalise line endings. Raises `BadInput`, which names the line."""
+    encoding = json.detect_encoding(content)
     try:
-        return content.decode("utf-8-sig").replace("\r\n", "\n").replace("\r", "\n")
+        return content.decode(encoding).replace("\r\n", "\n").replace("\r", "\n")
+    except UnicodeDecodeError as error:
+        line = content[: error.start].decode(encoding, "replace").count("\n") + 1
+        raise BadInput(f"{name}, line {line}: not UTF-8 or UTF-16 text; save it as UTF-8, uncompressed") from None
+
+
+@contextmanager
+def open_text(
+    file: Path, errors: str = "strict", *, newline: str | None = None, allow_gzip: bool = False
+) -> Iterator[TextIOWrapper]:
+    """Stream a large regular file, decoded as by `decode_text`. `errors` and `newline` are those of `open`."""
+    try:
+        with file.open("rb") as raw:
+            stream = gzip.GzipFile(fileobj=raw) if allow_gzip and raw.peek(2).startswith(b"\x1f\x8b") else raw
+            with TextIOWrapper(stream, json.detect_encoding(stream.peek(4)), errors, newline) as text:
+                yield text
     except UnicodeDecodeError:
-        raise BadInput(f"{name}: not UTF-8 text") from None
+        read_text(file)  # raises an error with the line
+        raise
+    except gzip.BadGzipFile:
+        raise
+    except OSError as error:
+        raise BadInput(f"{file}: {error.strerror}") from None

@@ -1,6 +1,5 @@
 """Read and validate the earlier scan that ``--baseline`` names."""
 
-import json
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Final
@@ -11,6 +10,7 @@ import pyarrow.compute as pc
 
 from featurestore.records.findings import Findings
 from pipeline.errors import JSON_ERRORS, BadInput
+from pipeline.file_io import read_text
 
 #: A kill after the last whole window extends the period of a scan.
 _MAX_OVERHANG: Final = timedelta(minutes=5)
@@ -20,15 +20,15 @@ def read_baseline(path: Path) -> Findings:
     """Read the JSON output of an earlier scan. Raises `BadInput` if the file is anything else."""
     advice = "write it with colocate scan -o json"
     try:
-        content = path.read_bytes()
-        document = content.decode(json.detect_encoding(content))  # Windows PowerShell redirects output as UTF-16.
+        document = read_text(path)
+    except BadInput as error:
+        raise BadInput(f"--baseline: {error}") from None
+    try:
         if "tracked" in msgspec.json.decode(document, type=dict[str, msgspec.Raw]):
             raise BadInput(
                 f"--baseline: {path}: comes from an older build; scan its period again with --until and -o json"
             )
         findings = msgspec.json.decode(document, type=Findings)
-    except OSError as error:
-        raise BadInput(f"--baseline: {path}: cannot be read: {error.strerror}") from None
     except JSON_ERRORS:
         raise BadInput(f"--baseline: {path}: is not the result of a scan; {advice}") from None
     if findings.until is None or findings.until.tzinfo is None or not findings.nodes:

@@ -24,6 +24,7 @@ import yaml
 
 from pipeline.errors import BadInput
 from pipeline.objects.quantity import parse_amount
+from pipeline.objects.yaml_loader import load_documents
 from pipeline.workload_names import WorkloadName
 from pipeline.yaml_output import dump_yaml
 from rules.framework.advice import Json
@@ -172,7 +173,7 @@ class Chart:
         arguments = [name, str(archive or self._path), f"--namespace={namespace or 'default'}", *self._options]
         output = _run_helm("template", *arguments, *self._mode, "--values=-", stdin=dump_yaml(values))
         try:
-            return [item for item in yaml.load_all(output, _Loader) if isinstance(item, dict)]
+            return [item for item in load_documents(output.decode(), _Loader) if isinstance(item, dict)]
         except (yaml.YAMLError, ValueError):
             return []
 

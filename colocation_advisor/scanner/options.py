@@ -11,6 +11,7 @@ from pipeline.clients.http_helpers import is_header_safe, parse_base_url
 from pipeline.clients.prometheus_auth import CloudAuth
 from pipeline.collectors.windows.survey import QueryOptions
 from pipeline.errors import BadInput
+from pipeline.file_io import read_text
 from pipeline.latency_families import define_family
 
 MAX_DAYS: Final = 366
@@ -128,9 +129,9 @@ def parse_headers(options: ScanOptions) -> dict[str, str]:
     headers = {"X-Scope-OrgID": options.tenant} if options.tenant else {}
     for entry in options.headers:
         try:
-            lines = Path(entry[1:]).read_text(encoding="utf-8").splitlines() if entry.startswith("@") else [entry]
-        except (OSError, UnicodeDecodeError):
-            raise BadInput(f"--header: {entry[1:]}: cannot be read") from None
+            lines = read_text(Path(entry[1:])).splitlines() if entry.startswith("@") else [entry]
+        except BadInput as error:
+            raise BadInput(f"--header: {error}") from None
         for line in filter(str.strip, lines):
             if not (parsed := re.fullmatch(r"([\w.-]+):[ \t]*([ -~]*?)\s*", line, re.ASCII)):
                 raise BadInput("--header: expected 'Name: value' in printable ASCII characters, or @FILE")

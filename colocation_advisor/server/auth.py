@@ -21,6 +21,7 @@ from jobs.runtime.http_errors import ASGIApp, Receive, Scope, Send, problem_resp
 from jobs.runtime.periodic import file_signature
 from pipeline.clients.kubernetes import KubernetesApi
 from pipeline.errors import BadInput
+from pipeline.file_io import read_text
 
 WEBHOOK_PATH: Final = "/mutate"
 #: The API server and the scheduler call these paths with a client certificate and cannot send a token.
@@ -87,8 +88,8 @@ class Token:
         if file is not None:
             try:
                 self._value = _read_token(file)
-            except (OSError, ValueError) as error:
-                raise BadInput(f"{setting}_file: {file}: {error}") from None
+            except BadInput as error:
+                raise BadInput(f"{setting}_file: {error}") from None
 
     @property
     def value(self) -> bytes | None:
@@ -106,7 +107,7 @@ class Token:
             return
         try:
             self._value = _read_token(self._file)
-        except (OSError, ValueError) as error:
+        except BadInput as error:
             _log.warning(
                 "cannot reload token file; keeping the previous token", file=str(self._file), error=str(error)
             )
@@ -244,9 +245,9 @@ class AuthMiddleware:
 
 
 def _read_token(file: Path) -> bytes:
-    value = file.read_bytes().strip()
+    value = read_text(file).strip().encode()
     if not value:
-        raise ValueError("the file is empty")
+        raise BadInput(f"{file}: the file is empty")
     return value
 
 

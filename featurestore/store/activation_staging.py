@@ -31,6 +31,7 @@ from featurestore.schemas import RESOURCE_USAGE
 from featurestore.store.database import execute_counting
 from featurestore.store.queries import query_arrow
 from pipeline.errors import JSON_ERRORS, BadInput
+from pipeline.file_io import open_text
 from pipeline.importers.wsk_output import is_wsk_output, read_wsk_records
 from pipeline.records import Rejection
 
@@ -42,8 +43,6 @@ _MAX_REPORTED_REJECTIONS = 5
 
 # Default record size limit of the JSON reader, whose memory use is a multiple of it. Raised only when needed.
 _MAX_RECORD_BYTES = 16 << 20
-
-_BOM = b"\xef\xbb\xbf"
 
 # With ignore_errors, a field of the wrong type becomes null and validation handles it. Invalid JSON still fails.
 _READ_RECORDS = """
@@ -205,7 +204,7 @@ def _escape_glob(file: Path) -> str:
 def _is_json_lines(file: Path) -> bool:
     with file.open("rb") as content:
         try:
-            return isinstance(msgspec.json.decode(content.readline().removeprefix(_BOM)), dict)
+            return isinstance(msgspec.json.decode(content.readline()), dict)
         except JSON_ERRORS:
             return False
 
@@ -233,7 +232,8 @@ def _split_records(file: Path) -> Iterable[str]:
     """Split a JSON file of activations into one string per record. Invalid UTF-8 spoils only the affected record."""
     if is_wsk_output(file):
         return [record for _, record in read_wsk_records(file)]
-    text = file.read_bytes().removeprefix(_BOM).decode("utf-8", "surrogateescape")
+    with open_text(file, "surrogateescape") as stream:
+        text = stream.read()
     if not text.strip():
         return []
     try:

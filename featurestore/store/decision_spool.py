@@ -29,7 +29,7 @@ from featurestore.store import damaged_files
 from featurestore.store.database import Store, staging_connection
 from featurestore.store.decisions import Decision, RawDecision
 from featurestore.store.queries import query_arrow
-from pipeline.errors import BadInput, TemporaryError
+from pipeline.errors import JSON_ERRORS, BadInput, TemporaryError
 from pipeline.file_io import atomic_write
 
 # Windows lacks this module. Only the server creates the files that are locked, and it does not run there.
@@ -258,7 +258,7 @@ def _decode_line(line: bytes) -> RawDecision | None:
     try:
         decision = _DECODER.decode(line)
         _ = bytes(decision.document).decode()
-    except (msgspec.MsgspecError, UnicodeError):
+    except JSON_ERRORS:
         return None
     return decision
 

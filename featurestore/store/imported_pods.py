@@ -10,7 +10,9 @@ from datetime import datetime, timedelta
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
+from pipeline.objects.workloads import Workload
 from pipeline.schemas import IMPORTED_UID_PREFIX
+from pipeline.workload_names import WorkloadName
 
 _IMPORTED = f"cluster = $cluster AND starts_with(uid, '{IMPORTED_UID_PREFIX}')"
 #: A subquery for the windows of a cluster's function pods, with the pod's `namespace` and `name`.
@@ -51,6 +53,18 @@ def link_functions(con: DuckDBPyConnection, cluster: str) -> None:
     Call this after every import, because activations and placements can be imported in either order.
     """
     values = {"cluster": cluster}
+    # An import cannot tell an OpenWhisk package from a kind, and has put both in lower case.
+    query = (
+        "SELECT DISTINCT function FROM activations WHERE cluster = $cluster AND function SIMILAR TO '.*/.*[A-Z].*/.*'"
+    )
+    for [function] in con.execute(query, values).fetchall():
+        names = {"function": function, "imported": Workload(*WorkloadName.parse(function)).key}
+        for table in ("placements", "windows"):
+            con.execute(
+                f"""UPDATE {table} SET workload = $function WHERE cluster = $cluster AND workload = $imported
+                AND NOT EXISTS (FROM activations WHERE cluster = $cluster AND function = $imported)""",
+                values | names,
+            )
     con.execute(  # a corrected file may have changed the workload
         f"UPDATE placements SET function = NULL, function_from = NULL WHERE {_IMPORTED} AND function <> workload",
         values,

@@ -3,9 +3,7 @@
 An import validates all files before it writes anything, so one invalid file leaves the store unchanged.
 """
 
-import codecs
 import gzip
-import io
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -31,6 +29,7 @@ from jobs.trial.trial_store import delete_cluster_trials
 from pipeline.collectors import nodes
 from pipeline.collectors.kubernetes_helpers import rows_to_table
 from pipeline.errors import BadInput
+from pipeline.file_io import open_text
 from pipeline.importers import openwhisk_validation, sanity_checks, table_conversion, windows
 from pipeline.importers.json_yaml_reader import read_documents
 from pipeline.objects import node_from_mapping
@@ -230,11 +229,11 @@ def _parse_invoker_logs(files: Sequence[Path], at: datetime, done: Callable[[Pat
     for file in files:
         log = InvokerLog()
         try:
-            log.read(_read_log_lines(file))
+            # A carriage return in user data must not start a new line.
+            with open_text(file, "replace", newline="\n", allow_gzip=True) as lines:
+                log.read(lines)
         except (EOFError, zlib.error, gzip.BadGzipFile):
             notes.append(f"{file}: the gzip file is damaged or cut off; only its first lines were read")
-        except OSError as error:
-            raise BadInput(f"{file}: {error.strerror}") from None
         tables.append(log.to_table())
         notes += [f"{file}: {problem}" for problem in log.describe_problems()]
         if n_docker := log.docker_containers:
@@ -252,16 +251,6 @@ def _parse_invoker_logs(files: Sequence[Path], at: datetime, done: Callable[[Pat
     if notes:
         notes.append("activations that no log covers are assigned to pods by their timing and CPU usage")
     return _Parsed((Batch("logged_pods", rows=pa.concat_tables(tables)),), notes=tuple(notes))
-
-
-def _read_log_lines(file: Path) -> Iterator[str]:
-    """Yield the lines of a log. Rotated logs are often compressed, and Windows PowerShell writes UTF-16."""
-    with file.open("rb") as raw:
-        stream = gzip.GzipFile(fileobj=raw) if raw.peek(2).startswith(b"\x1f\x8b") else raw
-        is_utf16 = stream.peek(2).startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        # A carriage return in user data must not start a new line.
-        with io.TextIOWrapper(stream, "utf-16" if is_utf16 else "utf-8-sig", "replace", newline="\n") as lines:
-            yield from lines
 
 
 def _parse_profiles(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:

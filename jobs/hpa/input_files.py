@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import yaml
 from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 from ruamel.yaml.scalarstring import DoubleQuotedScalarString
@@ -13,6 +14,7 @@ from ruamel.yaml.scalarstring import DoubleQuotedScalarString
 from pipeline import file_io, objects
 from pipeline.errors import BadInput
 from pipeline.importers.json_yaml_reader import read_documents
+from pipeline.objects.yaml_loader import check_yaml_limits, describe_error
 from pipeline.records import POD_TEMPLATE_PATHS, Node, Pod
 from rules.framework.pod_schema import validate_pod_schema
 from rules.hpa import model, validation
@@ -140,14 +142,10 @@ def read_manifests(file: Path) -> ManifestFile:
     """Read a manifest file. Raises `BadInput` naming the file and the line or object."""
     text = file_io.read_text(file)
     try:
+        check_yaml_limits(text)
         parsed = tuple(_round_trip_yaml((2, 2, 0), False).load_all(text))
-    except YAMLError as error:
-        mark = getattr(error, "problem_mark", None)
-        line = f", line {mark.line + 1}" if mark else ""
-        problem = getattr(error, "problem", None) or str(error).splitlines()[0]
-        raise BadInput(f"{file}{line}: not YAML or JSON: {problem}") from None
-    except (ArithmeticError, AttributeError, LookupError, RecursionError, ValueError) as error:  # bad YAML tags
-        raise BadInput(f"{file}: not YAML or JSON: {(str(error).splitlines() or ['?'])[0]}") from None
+    except (yaml.YAMLError, YAMLError, ArithmeticError, AttributeError, LookupError, ValueError) as error:  # bad tags
+        raise BadInput(describe_error(file, text, error)) from None
     for document in parsed:
         for manifest in iter_objects(document):
             _check_pod_template(file, manifest)

@@ -39,8 +39,9 @@ from jobs.runtime.http_errors import (
     raw_response,
 )
 from jobs.runtime.http_limits import MAX_BODY_BYTES, BodyTooLarge
-from pipeline.errors import BadInput
-from pipeline.objects.yaml_loader import StrictLoader, check_directives
+from pipeline.errors import JSON_ERRORS, BadInput
+from pipeline.file_io import decode_text
+from pipeline.objects.yaml_loader import StrictLoader, describe_error, load_documents
 
 HttpRequest = Request[Any, Any, Any]
 ExceptionHandler = Callable[[HttpRequest, Exception], Response[bytes]]
@@ -205,25 +206,20 @@ def parse_object(body: bytes, *, allow_several: bool = False) -> dict[str, Any]:
     With `allow_several`, several YAML documents are returned as the items of a Kubernetes List.
     """
     try:
-        document: Any = msgspec.json.decode(body)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        document = _parse_yaml(body, allow_several)
-    if not isinstance(document, dict) or not all(isinstance(key, str) for key in document):
-        raise MalformedBody("body: expected one object, in JSON or YAML")
-    return document
-
-
-def _parse_yaml(body: bytes, allow_several: bool) -> Any:
-    if len(body) > MAX_YAML_BYTES:
-        raise MalformedBody(f"body: YAML longer than {MAX_YAML_BYTES} bytes; send JSON")
+        text = decode_text("body", body)
+    except BadInput as error:
+        raise MalformedBody(str(error)) from None
     try:
-        check_directives(body)
-        # A few lines of aliases can expand to gigabytes.
-        if any(isinstance(event, yaml.AliasEvent) for event in yaml.parse(body, Loader=_BodyLoader)):
-            raise MalformedBody("body: YAML aliases are not accepted")
-        if not allow_several:
-            return yaml.load(body, Loader=_BodyLoader)
-        items = [document for document in yaml.load_all(body, Loader=_BodyLoader) if document is not None]
-        return items[0] if len(items) == 1 else {"kind": "List", "items": items}
-    except (yaml.YAMLError, UnicodeDecodeError, RecursionError, ValueError) as error:
-        raise MalformedBody(f"body: neither JSON nor YAML: {str(error).splitlines()[0]}") from None
+        if len(body) > MAX_YAML_BYTES:
+            msgspec.json.decode(text, type=msgspec.Raw)
+    except JSON_ERRORS:
+        raise MalformedBody(f"body: YAML longer than {MAX_YAML_BYTES} bytes; send JSON") from None
+    try:
+        documents = load_documents(text, _BodyLoader)
+    except (yaml.YAMLError, ValueError) as error:
+        raise MalformedBody(describe_error("body", text, error)) from None
+    if allow_several and len(documents) != 1:
+        return {"kind": "List", "items": documents}
+    if len(documents) != 1 or not isinstance(documents[0], dict):
+        raise MalformedBody("body: expected one object, in JSON or YAML")
+    return documents[0]

@@ -1,7 +1,7 @@
 """Validate DataFrames in the import formats.
 
-The checks are those for files, and stricter in two ways, because the caller can repair a DataFrame in one line: times
-need a time zone, and negative measurements are rejected instead of being dropped.
+The checks are those for files, but negative measurements are rejected instead of being dropped, because the caller
+can repair a DataFrame in one line.
 """
 
 from collections.abc import Sequence
@@ -12,15 +12,16 @@ import pyarrow as pa
 
 from pipeline.errors import BadInput
 from pipeline.importers import table_conversion, windows
-from pipeline.importers.table_reader import RawTable
+from pipeline.importers.table_reader import RawTable, match_columns
 from pipeline.schemas import ACTIVATIONS, WINDOW_MEASUREMENTS, WINDOWS
 
 
 def convert_windows(frame: pd.DataFrame) -> tuple[pa.Table, list[str]]:
     """Return a `WINDOWS` table and warnings. Raises `BadInput`, which names the column, if the frame is invalid."""
+    frame = _rename_columns("windows", frame, WINDOWS)
     required = ["time", "workload", "pod", "node"]
     totals = ["requests", "latency_sum_s"]
-    if isinstance(frame, pd.DataFrame) and frame.columns.isin(totals).any():
+    if frame.columns.isin(totals).any():
         required += totals
     raw = _to_raw_table("windows", frame, WINDOWS, required)
     raw.convert(_reject_negative_values)
@@ -31,13 +32,18 @@ def convert_windows(frame: pd.DataFrame) -> tuple[pa.Table, list[str]]:
 
 def convert_activations(frame: pd.DataFrame) -> pa.Table:
     """Return an `ACTIVATIONS` table. Raises `BadInput`, which names the column, if the frame is invalid."""
+    frame = _rename_columns("activations", frame, ACTIVATIONS)
     raw = _to_raw_table("activations", frame, ACTIVATIONS, ("activation_id", "function", "start", "end", "node"))
     return raw.convert(table_conversion.convert_activations)
 
 
-def _to_raw_table(label: str, frame: object, schema: pa.Schema, required: Sequence[str]) -> RawTable:
+def _rename_columns(label: str, frame: object, schema: pa.Schema) -> pd.DataFrame:
     if not isinstance(frame, pd.DataFrame):
         raise BadInput(f"{label}: expected a pandas DataFrame, got {type(frame).__name__}")
+    return frame.set_axis(match_columns(map(str, frame.columns), schema), axis="columns")
+
+
+def _to_raw_table(label: str, frame: pd.DataFrame, schema: pa.Schema, required: Sequence[str]) -> RawTable:
     expected = f"the required columns are {', '.join(required)}"
     for name in required:
         if name not in frame:

@@ -3,21 +3,21 @@
 import re
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Final
 
 import msgspec
 
 from pipeline.errors import JSON_ERRORS, BadInput
+from pipeline.file_io import open_text
+from pipeline.importers.table_conversion import EPOCH_SECONDS
 from pipeline.importers.wsk_output import is_wsk_output, read_wsk_records
-
-_BOM: Final = b"\xef\xbb\xbf"
 
 
 def looks_like_json(file: Path) -> bool:
     """Return whether the file begins with a JSON array or object, or is the output of ``wsk``."""
-    with file.open("rb") as content:
-        head = content.read(4096).removeprefix(_BOM).lstrip()
-    return head[:1] in (b"[", b"{") or is_wsk_output(file)
+    with open_text(file, "replace") as text:
+        # A chat or an editor may have put a code fence or a comment first. The error then names that line.
+        is_json = re.match(r"\s*((```|//).*\s*)?[\[{]", text.read(4096)) is not None
+    return is_json or is_wsk_output(file)
 
 
 def validate_records(file: Path) -> int | None:
@@ -32,11 +32,12 @@ def validate_records(file: Path) -> int | None:
     if is_wsk_output(file):
         return _scan_records(file, ((line, text.encode()) for line, text in read_wsk_records(file)))
     try:
-        with file.open("rb") as lines:
-            return _scan_records(file, enumerate(lines, 1))
+        with open_text(file, "replace") as lines:
+            return _scan_records(file, enumerate(map(str.encode, lines), 1))
     except _InvalidLineError as error:
+        with open_text(file, "replace") as text:
+            content = text.read().encode()
         try:
-            content = file.read_bytes().removeprefix(_BOM)
             msgspec.json.decode(content, type=msgspec.Raw)
         except JSON_ERRORS as document_error:
             line, cause = (
@@ -76,8 +77,7 @@ def _scan_records(file: Path, texts: Iterable[tuple[int, bytes]]) -> int | None:
     """
     has_values = has_records = False
     last: int | None = None
-    for number, text in texts:
-        line = text.removeprefix(_BOM) if number == 1 else text
+    for number, line in texts:
         if not line.strip():
             continue
         try:
@@ -101,6 +101,8 @@ def _scan_records(file: Path, texts: Iterable[tuple[int, bytes]]) -> int | None:
     if has_values and not has_records:
         expected = "expected OpenWhisk records, or a CSV or Parquet table with activation_id, function, start, end"
         raise BadInput(f"{file}: contains no activation records (no object has an activationId); {expected}")
+    if last is not None and EPOCH_SECONDS[0] <= last < EPOCH_SECONDS[1]:
+        raise BadInput(f"{file}: start {last}: is in seconds, but OpenWhisk's records have epoch milliseconds")
     return None if last is None else last * 1_000
 
 

@@ -16,6 +16,7 @@ import pyarrow.compute as pc
 
 from pipeline.errors import BadInput
 from pipeline.hive_partitions import parse_partition
+from pipeline.importers import value_spellings
 from pipeline.importers.table_reader import Bools, RawTable, is_string_type, read_table
 from pipeline.objects.workloads import group_run_names
 from pipeline.schemas import ACTIVATIONS, IMPORTED_UID_PREFIX, PLACEMENTS, PROFILES, make_schema
@@ -24,11 +25,15 @@ from pipeline.schemas import ACTIVATIONS, IMPORTED_UID_PREFIX, PLACEMENTS, PROFI
 ImportedTable = tuple[pa.Table, tuple[str, ...]]
 
 _TIME = pa.timestamp("us", tz="UTC")
-_RFC3339 = r"^\d{4}-\d{2}-\d{2}[Tt ]\d{2}:\d{2}:\d{2}(\.\d+)?([Zz]|[+-]\d{2}:?\d{2})$"
 _NUMBER = r"^[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?$"
-_NUMBER_OR_SPECIAL = rf"(?i){_NUMBER}|^[+-]?(nan|inf|infinity)$"
-#: Ways in which exports spell a missing value.
-_MISSING_VALUES = pa.array(["NA", "N/A", "NULL", "null", "None", "\\N"])
+#: A time in exponent notation needs nine digits to tell minutes apart. Spreadsheets keep six, as in 1.7676E+12.
+_ROUNDED_TIME = r"^\d([.,]\d{0,7})?[eE]\+?\d+$"
+#: The years 2000 to 2099 in seconds since the epoch. In no two units do these years overlap.
+EPOCH_SECONDS = (946_684_800, 4_102_444_800)
+#: The same years as a spreadsheet counts days, and as the digits of YYYYMMDDhhmmss.
+_SPREADSHEET_DAYS = (36_526, 73_051)
+_COMPACT_DATES = (2.0e13, 2.1e13)
+_TIME_ADVICE = "write times as 2026-01-05T09:00:00Z or 2026-01-05 10:00:00+01:00, or as epoch milliseconds"
 #: Bytes scanned at a time, chosen to fit in the CPU cache.
 _SCAN_CHUNK_BYTES = 1 << 18
 #: Control characters are rejected because they could inject terminal escape sequences.
@@ -42,9 +47,9 @@ _UNITS_PER_SECOND = {"s": 1, "ms": 1000, "us": 1_000_000}
 def read_activations(file: Path) -> ImportedTable:
     """Read a file of activations.
 
-    The columns activation_id, function, start and end are required, but an end may be empty. Times are epoch
-    milliseconds or RFC 3339. A missing status means success, and the kind ``sequence`` marks a composite. Without a
-    node column, the node is taken from a ``node=...`` directory in the path, as written by an export.
+    The columns activation_id, function, start and end are required, but an end may be empty. A missing status
+    means success, and the kind ``sequence`` marks a composite. Without a node column, the node is taken from a
+    ``node=...`` directory in the path, as written by an export.
 
     Returns:
         A table with the schema `pipeline.schemas.ACTIVATIONS`, and the names of the ignored columns.
@@ -52,7 +57,7 @@ def read_activations(file: Path) -> ImportedTable:
     Raises:
         BadInput: For the first invalid row.
     """
-    raw = add_partition_node(read_table(file, required=("activation_id", "function", "start", "end")))
+    raw = add_partition_node(read_table(file, ACTIVATIONS, required=("activation_id", "function", "start", "end")))
     # An export says which nodes came from invoker logs. Once imported, they count like any other recorded node.
     ignored = tuple(name for name in unknown_columns(raw, ACTIVATIONS) if name != "logged")
     return raw.convert(convert_activations), ignored
@@ -63,11 +68,15 @@ def convert_activations(raw: RawTable) -> pa.Table:
     columns = {field.name: convert_column(raw, field) for field in ACTIVATIONS}
     require_values(raw, columns, ("activation_id", "function", "start"))
     raw.reject_rows("end", _to_mask(pc.less(columns["end"], columns["start"]), False), "is before the start")
+    if raw.is_csv:
+        is_rounded = _matches(columns["activation_id"], r"^\d[.,]\d+E\+\d+$")
+        raw.reject_rows("activation_id", is_rounded, "has lost digits in a spreadsheet; export the column as text")
     for name in ("duration_ms", "init_ms"):
         raw.reject_rows(name, _to_mask(pc.less(columns[name], 0.0), False), "is negative")
     columns["status_code"] = pc.fill_null(columns["status_code"], 0)
     columns["kind"] = pc.fill_null(columns["kind"], "")
-    sequence = pc.equal(columns["kind"], "sequence")
+    sequence = pc.equal(pc.ascii_lower(columns["kind"]), "sequence")
+    columns["kind"] = pc.if_else(sequence, "sequence", columns["kind"])
     columns["composite"] = pc.or_(pc.fill_null(columns["composite"], False), sequence)
     for name in ("version", "caused_by"):
         columns[name] = pc.fill_null(columns[name], "")
@@ -95,7 +104,7 @@ def read_placements(file: Path) -> ImportedTable:
     Raises:
         BadInput: For the first invalid row.
     """
-    raw = read_table(file, required=("pod", "node", "workload", "start"))
+    raw = read_table(file, PLACEMENT_FILE, required=("pod", "node", "workload", "start"))
     return raw.convert(_convert_placements), unknown_columns(raw, PLACEMENT_FILE)
 
 
@@ -108,7 +117,7 @@ def _convert_placements(raw: RawTable) -> pa.Table:
 
 
 def group_workloads(names: pa.ChunkedArray) -> pa.ChunkedArray:
-    """Give all runs of a workload the same name, such as ``ci/job/build`` for ``ci/job/build-x7k2p``."""
+    """Name workloads as the collectors do, such as ``ci/job/build`` for ``ci/Job/build-x7k2p``."""
     distinct = pc.unique(names)
     return pc.take(pa.array(map(group_run_names, distinct.to_pylist()), pa.string()), pc.index_in(names, distinct))
 
@@ -141,7 +150,7 @@ def read_profiles(file: Path) -> ImportedTable:
     Raises:
         BadInput: For the first invalid row, or if the file has no resource usage column.
     """
-    raw = read_table(file, required=("function",))
+    raw = read_table(file, PROFILES, required=("function",))
     amounts = [field.name for field in PROFILES if pa.types.is_floating(field.type)]
     if not set(amounts) & set(raw.table.column_names):
         raise BadInput(f"{file}: no resource usage column; add at least one of {', '.join(amounts)}")
@@ -150,7 +159,10 @@ def read_profiles(file: Path) -> ImportedTable:
 
 def _convert_profiles(raw: RawTable) -> pa.Table:
     columns = {field.name: convert_column(raw, field) for field in PROFILES}
-    raw.reject_rows("function", _null_mask(columns["function"]), "missing")
+    require_values(raw, columns, ("function",))
+    if raw.is_csv:
+        is_total = _matches(columns["function"], "^(Grand )?(Total|TOTAL|Sum|SUM):?$")
+        raw.reject_rows("function", is_total, "is a row of totals; remove it")
     for field in PROFILES:
         if pa.types.is_floating(field.type):
             raw.reject_rows(field.name, _to_mask(pc.less(columns[field.name], 0.0), False), "is negative")
@@ -177,16 +189,21 @@ def convert_column(raw: RawTable, field: pa.Field) -> pa.ChunkedArray | pa.Array
 
 def convert_measurement(raw: RawTable, name: str) -> pa.ChunkedArray | pa.Array:
     """Convert a column of numbers that may be NaN, infinite or spelled as missing. Raises `RowError` for text."""
-    column = raw.column(name)
+    column = raw.column(name, value_spellings.MISSING_NUMBER)
     if column is None:
         return pa.nulls(raw.table.num_rows, pa.float64())
-    if is_string_type(column.type):
+    if not is_string_type(column.type):
+        return _cast(raw, name, column, pa.float64())
+    if raw.decimal_mark == ".":
         with suppress(pa.ArrowInvalid):
             return column.cast(pa.float64())
-        column = pc.if_else(pc.is_in(column, _MISSING_VALUES), pa.scalar(None, pa.string()), column)
-        is_number = _to_mask(pc.match_substring_regex(column, _NUMBER_OR_SPECIAL), True)
-        raw.reject_rows(name, ~is_number, "is not a number")
-    return _cast(raw, name, column, pa.float64())
+    if not raw.decimal_mark:
+        problem = "could have decimals or thousands; save the file with decimal points and commas between the values"
+        raw.reject_rows(name, _matches(column, value_spellings.AMBIGUOUS_NUMBER), problem)
+    mark = raw.decimal_mark or "."
+    is_number = _matches(column, value_spellings.number_pattern(mark)) | _null_mask(column)
+    raw.reject_rows(name, ~is_number, f"is not a number like 12{mark}5; leave a missing value empty")
+    return value_spellings.normalize_numbers(column, mark)
 
 
 def require_values(raw: RawTable, columns: Mapping[str, pa.ChunkedArray | pa.Array], names: Iterable[str]) -> None:
@@ -196,16 +213,13 @@ def require_values(raw: RawTable, columns: Mapping[str, pa.ChunkedArray | pa.Arr
 
 
 def _string_column(raw: RawTable, name: str) -> pa.ChunkedArray | pa.Array:
-    column = raw.column(name)
+    missing = value_spellings.MISSING_TEXT if name == "zone" else value_spellings.MISSING
+    column = raw.column(name, missing if raw.is_csv else ())
     if column is None:
         return pa.nulls(raw.table.num_rows, pa.string())
     values = _cast(raw, name, column, pa.string())
     if any(map(_may_contain_control_characters, values.chunks)):
-        raw.reject_rows(
-            name,
-            _to_mask(pc.match_substring_regex(values, _CONTROL_CHARACTERS), False),
-            "contains control characters",
-        )
+        raw.reject_rows(name, _matches(values, _CONTROL_CHARACTERS), "contains control characters")
     return values
 
 
@@ -235,12 +249,7 @@ def _cast(raw: RawTable, name: str, column: pa.ChunkedArray, kind: pa.DataType) 
 
 
 def _float_column(raw: RawTable, name: str) -> pa.ChunkedArray | pa.Array:
-    column = raw.column(name)
-    if column is None:
-        return pa.nulls(raw.table.num_rows, pa.float64())
-    if is_string_type(column.type):
-        raw.reject_rows(name, ~_to_mask(pc.match_substring_regex(column, _NUMBER), True), "is not a number")
-    values = _cast(raw, name, column, pa.float64())
+    values = convert_measurement(raw, name)
     raw.reject_rows(name, ~_to_mask(pc.is_finite(values), True), "is not finite")
     return values
 
@@ -258,46 +267,60 @@ def _integer_converter(kind: pa.DataType) -> Callable[[RawTable, str], pa.Chunke
 
 
 def _bool_column(raw: RawTable, name: str) -> pa.ChunkedArray | pa.Array:
-    column = raw.column(name)
+    column = raw.column(name, value_spellings.MISSING_NUMBER)
     if column is None:
         return pa.nulls(raw.table.num_rows, pa.bool_())
     if pa.types.is_boolean(column.type):
         return column
-    text = pc.utf8_lower(_cast(raw, name, column, pa.string()))
-    true = pa.array(["true", "1"])
-    false = pa.array(["false", "0"])
-    raw.reject_rows(name, _to_mask(pc.invert(pc.is_in(text, pc.unique(pa.concat_arrays([true, false])))), False)
-               & ~_null_mask(text), "is neither true nor false")  # fmt: skip
-    return pc.if_else(pc.is_null(text), pa.scalar(None, pa.bool_()), pc.is_in(text, true))
+    text = _cast(raw, name, column, pa.string())
+    is_true = _matches(text, r"(?i)^(t|true|y|yes|1|1\.0)$")
+    is_false = _matches(text, r"(?i)^(f|false|n|no|0|0\.0)$")
+    raw.reject_rows(name, ~(is_true | is_false | _null_mask(text)), "is neither true nor false")
+    return pa.array(is_true, mask=_null_mask(text))
 
 
 def _time_column(raw: RawTable, name: str) -> pa.ChunkedArray | pa.Array:
-    """Parse epoch milliseconds or RFC 3339. A Parquet timestamp without a time zone is in UTC."""
-    column = raw.column(name)
+    """Parse times that have a time zone, or that count from the epoch."""
+    column = raw.column(name, value_spellings.MISSING_NUMBER)
     if column is None:
         return pa.nulls(raw.table.num_rows, _TIME)
     if pa.types.is_timestamp(column.type):
         _check_year_range(raw, name, column)
-        local = column if column.type.tz else column.cast(pa.timestamp(column.type.unit, tz="UTC"))
-        return local.cast(_TIME, safe=False)
+        if column.type.tz is None:
+            raw.reject_rows(name, ~_null_mask(column), "has no time zone; store the column with one")
+        return column.cast(_TIME, safe=False)
     if not is_string_type(column.type):
+        if column.type == pa.float32():
+            raw.reject_rows(name, ~_null_mask(column), "has lost digits as a 32-bit float; store it as an integer")
         return _from_epoch(raw, name, _float_column(raw, name))
-    is_rfc3339 = _to_mask(pc.match_substring_regex(column, _RFC3339), False)
-    is_number = _to_mask(pc.match_substring_regex(column, _NUMBER), False)
-    raw.reject_rows(
-        name,
-        ~(is_rfc3339 | is_number | _null_mask(column)),
-        "is neither epoch milliseconds nor RFC 3339 with a time zone",
-    )
-    epoch = pc.if_else(pa.array(is_number), column, pa.scalar(None, pa.string())).cast(pa.float64())
-    times = _from_epoch(raw, name, epoch)
-    if is_rfc3339.any():
-        texts = pc.utf8_upper(pc.if_else(pa.array(is_rfc3339), column, pa.scalar(None, pa.string()))).to_pandas()
-        parsed = pd.to_datetime(texts, format="ISO8601", utc=True, errors="coerce")
-        raw.reject_rows(name, is_rfc3339 & parsed.isna().to_numpy(), "is not a valid time")
-        times = pc.coalesce(times, pa.array(parsed.dt.as_unit("us"), _TIME))
-        _check_year_range(raw, name, times)
+    if _matches(column.drop_null()[:1], r"^\d+$").all():  # A cast is slow for each value that it rejects.
+        with suppress(pa.ArrowInvalid):
+            return _from_epoch(raw, name, column.cast(pa.int64()).cast(pa.float64(), safe=False))
+    try:
+        times = column.cast(_TIME)
+    except pa.ArrowInvalid:
+        times = _parse_times(raw, name, column)
+    _check_year_range(raw, name, times)
     return times
+
+
+def _parse_times(raw: RawTable, name: str, column: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Parse a column that has unusual spellings of times, several kinds of them, or invalid values."""
+    texts = value_spellings.normalize_times(column)
+    numbers = value_spellings.normalize_epochs(column)
+    is_zoned = _matches(texts, value_spellings.ZONED_TIME)
+    is_number = _matches(numbers, _NUMBER)
+    is_rounded = _matches(column, _ROUNDED_TIME)
+    if not (_matches(column, r"^\d[.,]\d+[eE]") & ~is_rounded).any():  # Otherwise, only zeros were left out.
+        raw.reject_rows(name, is_rounded, f"has lost digits; export it again, and {_TIME_ADVICE}")
+    is_unread = ~(is_zoned | is_number | _null_mask(column))
+    is_local = _matches(texts, rf"{value_spellings.LOCAL_TIME}$|^\d+[-./]\d+[-./]\d+(,? [\d:]+( ?[AP]M)?)?$")
+    raw.reject_rows(name, is_unread & is_local, f"has no time zone; {_TIME_ADVICE}")
+    raw.reject_rows(name, is_unread, f"is not a time; {_TIME_ADVICE}")
+    parsed = pd.to_datetime(texts.to_pandas().where(is_zoned), format="ISO8601", utc=True, errors="coerce")
+    raw.reject_rows(name, is_zoned & parsed.isna().to_numpy(), "is not a valid time")
+    epoch = pc.if_else(pa.array(is_number), numbers, pa.scalar(None, pa.string())).cast(pa.float64())
+    return pc.coalesce(_from_epoch(raw, name, epoch), pa.array(parsed.dt.as_unit("us"), _TIME))
 
 
 def _check_year_range(raw: RawTable, name: str, times: pa.ChunkedArray | pa.Array) -> None:
@@ -313,10 +336,26 @@ def _check_year_range(raw: RawTable, name: str, times: pa.ChunkedArray | pa.Arra
     raw.reject_rows(name, _to_mask(outside, False), "is outside the years 1 to 9999")
 
 
-def _from_epoch(raw: RawTable, name: str, milliseconds: pa.ChunkedArray | pa.Array) -> pa.ChunkedArray | pa.Array:
-    outside = pc.or_(pc.less(milliseconds, float(_MIN_EPOCH_MS)), pc.greater(milliseconds, float(_MAX_EPOCH_MS)))
-    raw.reject_rows(name, _to_mask(outside, False), "is outside the years 1 to 9999 as epoch milliseconds")
-    return pc.round(pc.multiply(milliseconds, 1000.0)).cast(pa.int64()).cast(_TIME)
+def _from_epoch(raw: RawTable, name: str, column: pa.ChunkedArray | pa.Array) -> pa.Array:
+    """Convert milliseconds since the epoch, or the unit from seconds to nanoseconds that gives this century."""
+    values = np.asarray(column)
+    is_missing = np.isnan(values)
+
+    def is_within(limits: tuple[float, float], scale: float = 1.0) -> Bools:
+        return (values >= limits[0] * scale) & (values < limits[1] * scale)
+
+    is_serial = is_within(_SPREADSHEET_DAYS) & (values != np.floor(values))
+    if not (is_within(_SPREADSHEET_DAYS) | is_missing).all():
+        is_serial[:] = False
+    raw.reject_rows(name, is_serial | is_within(_COMPACT_DATES), f"is a date without a time zone; {_TIME_ADVICE}")
+    to_microseconds = np.full(len(values), 1e3)
+    if not (values < EPOCH_SECONDS[0]).any():  # Otherwise, these may be milliseconds since the start of a trace.
+        for units_per_second in (1.0, 1e6, 1e9):
+            to_microseconds[is_within(EPOCH_SECONDS, units_per_second)] = 1e6 / units_per_second
+    outside = (values < _MIN_EPOCH_MS) | (values > _MAX_EPOCH_MS * (1e3 / to_microseconds))
+    raw.reject_rows(name, outside, "is outside the years 1 to 9999 as epoch milliseconds")
+    microseconds = np.rint(np.nan_to_num(values) * to_microseconds).astype(np.int64)
+    return pa.array(microseconds, mask=is_missing).cast(_TIME)
 
 
 #: Converter for each Arrow type.
@@ -328,6 +367,10 @@ _CONVERTERS: Mapping[str, Callable[[RawTable, str], pa.ChunkedArray | pa.Array]]
     "bool": _bool_column,
     str(_TIME): _time_column,
 }
+
+
+def _matches(texts: pa.ChunkedArray | pa.Array, pattern: str) -> Bools:
+    return _to_mask(pc.match_substring_regex(texts, pattern), False)
 
 
 def _null_mask(column: pa.ChunkedArray | pa.Array) -> Bools:

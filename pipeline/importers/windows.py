@@ -63,7 +63,7 @@ def read_windows(file: Path) -> WindowFile:
     Raises:
         BadInput: For the first invalid row, or if the file has no measurement column.
     """
-    raw = read_table(file, required=("time", "workload", "pod"))
+    raw = read_table(file, WINDOWS, required=("time", "workload", "pod"))
     return validate_windows(table_conversion.add_partition_node(raw))
 
 

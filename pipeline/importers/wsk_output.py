@@ -4,7 +4,6 @@
 records, with status lines or table rows between them, and sometimes in colour.
 """
 
-import codecs
 import json
 import re
 from collections.abc import Iterator
@@ -12,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from pipeline.errors import BadInput
+from pipeline.file_io import open_text
 
 _COLOUR: Final = re.compile(r"\x1b\[[0-9;]*m")
 #: A line that wsk prints first, a copied command line, or two indented records in a row, which remain if the status
@@ -22,13 +22,12 @@ _SIGNATURE: Final = re.compile(
     re.MULTILINE | re.DOTALL,
 )
 _RECORD_START: Final = re.compile(r"^[ \t]*\{", re.MULTILINE)
-_INSPECTED_BYTES: Final = 4 << 20
+_INSPECTED_CHARS: Final = 4 << 20
 
 
 def is_wsk_output(file: Path) -> bool:
     """Return whether a file looks like the output of ``wsk``, and not like plain JSON or a table."""
-    with file.open("rb") as content:
-        return _SIGNATURE.match(_decode(content.read(_INSPECTED_BYTES))) is not None
+    return _SIGNATURE.match(_read_without_colours(file, _INSPECTED_CHARS)) is not None
 
 
 def read_wsk_records(file: Path) -> Iterator[tuple[int, str]]:
@@ -37,7 +36,7 @@ def read_wsk_records(file: Path) -> Iterator[tuple[int, str]]:
     Raises:
         BadInput: If a record is truncated or the file has none.
     """
-    text = _decode(file.read_bytes())
+    text = _read_without_colours(file)
     decoder = json.JSONDecoder()
     position = 0
     line = 1
@@ -57,7 +56,6 @@ def read_wsk_records(file: Path) -> Iterator[tuple[int, str]]:
         )
 
 
-def _decode(content: bytes) -> str:
-    # Windows PowerShell writes redirected output as UTF-16.
-    encoding = "utf-16" if content.startswith(codecs.BOM_UTF16_LE) else "utf-8-sig"
-    return _COLOUR.sub("", content.decode(encoding, errors="replace"))
+def _read_without_colours(file: Path, n_chars: int = -1) -> str:
+    with open_text(file, "replace") as text:
+        return _COLOUR.sub("", text.read(n_chars))

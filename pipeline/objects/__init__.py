@@ -6,7 +6,7 @@ Unknown fields are ignored, and ``null`` counts as an empty list or map. A malfo
 
 from pipeline.objects.nodes import node_from_mapping, parse_node
 from pipeline.objects.pods import EPOCH, parse_pod, pod_from_mapping
-from pipeline.objects.workflows import parse_workflow, parse_workflow_yaml, workflow_from_mapping
+from pipeline.objects.workflows import parse_workflow, workflow_from_mapping
 
 __all__ = [
     "EPOCH",
@@ -14,7 +14,6 @@ __all__ = [
     "parse_node",
     "parse_pod",
     "parse_workflow",
-    "parse_workflow_yaml",
     "pod_from_mapping",
     "workflow_from_mapping",
 ]

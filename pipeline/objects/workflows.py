@@ -16,7 +16,7 @@ import msgspec
 
 from pipeline.errors import JSON_ERRORS, BadInput
 from pipeline.function_names import normalize_key
-from pipeline.objects import quantity, yaml_loader
+from pipeline.objects import quantity
 from pipeline.objects.api_structs import describe_error, object_name
 from pipeline.records import Workflow, WorkflowAction
 
@@ -49,18 +49,6 @@ def parse_workflow(raw: bytes | msgspec.Raw) -> Workflow:
     except JSON_ERRORS as error:
         raise BadInput(f"workflow {object_name(raw)}: {describe_error(error)}") from None
     return workflow_from_mapping(mapping)
-
-
-def parse_workflow_yaml(text: str, where: str) -> Iterator[Workflow]:
-    """Parse all workflows in a YAML text, even if it has lost its indentation. `where` names the file in errors.
-
-    Raises:
-        BadInput: If a workflow is malformed or a mapping has a duplicate key.
-    """
-    for document in yaml_loader.parse_flattened_yaml(text, where):
-        kind = document.get("kind")
-        for item in _get_list(document, "items") if kind in ("List", "WorkflowList") else [document]:
-            yield workflow_from_mapping(item)
 
 
 def workflow_from_mapping(mapping: Any) -> Workflow:

@@ -151,8 +151,11 @@ def group_runs(workload: Workload) -> Workload:
 
 
 def group_run_names(workload: str) -> str:
-    """Apply `group_runs` to an imported name, if it has the form ``namespace/kind/name`` and the kind of a run."""
+    """Put the kind of an imported ``namespace/kind/name`` in lower case, and apply `group_runs` to a run."""
     parts = WorkloadName.parse(workload)
+    if parts.kind and workload.count("/") == 2:
+        workload = Workload(*parts).key
+        parts = WorkloadName.parse(workload)
     return group_runs(Workload(*parts)).key if _RUN_KIND.fullmatch(parts.kind) else workload
 
 

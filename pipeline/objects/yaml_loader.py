@@ -1,18 +1,15 @@
-"""Loading of JSON and YAML documents, with Kubernetes-compatible scalars and limits for untrusted input.
-
-`parse_documents` loads ordinary files. `parse_flattened_yaml` also repairs workflows whose
-indentation was removed by a formatter.
-"""
+"""Loading of JSON and YAML documents, with Kubernetes-compatible scalars and limits for untrusted input."""
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 import yaml
 
-from pipeline.errors import BadInput
+from pipeline.errors import JSON_ERRORS, BadInput
+from pipeline.records import POD_TEMPLATE_PATHS
 
 _TAG: Final = "tag:yaml.org,2002:"
 #: Patterns for unquoted numbers, from go-yaml v2.4, resolve.go. A value that matches both is an integer.
@@ -67,12 +64,24 @@ def _checked_constructor(kind: str, construct: Callable[[Any, Any], Any]) -> Cal
     return value
 
 
-#: Limit on the number of values after alias expansion. A few lines of nested aliases could exhaust memory.
-_MAX_EXPANDED_VALUES: Final = 20_000_000
+#: Limit on the values that aliases add to a text. A few lines of nested aliases could exhaust memory.
+MAX_ALIASED_VALUES: Final = 1_000_000
+#: A long string counts as one value for each of this many characters.
+_CHARS_PER_VALUE: Final = 100
+#: Limit on the levels of lists and mappings. The schemas in large CRDs have about 30.
+MAX_DEPTH: Final = 100
+_TOO_DEEP: Final = f"nested more than {MAX_DEPTH} levels deep"
 #: Limit on %TAG directives, which take quadratic time to parse.
 _MAX_TAG_DIRECTIVES: Final = 100
 
-
+_BUILT_IN_KINDS: Final = {
+    kind.lower(): kind
+    for kind in (
+        *POD_TEMPLATE_PATHS,
+        *("Pod", "Node", "NodeList", "List", "Namespace", "PersistentVolume", "PersistentVolumeClaim"),
+        *("ResourceQuota", "LimitRange", "HorizontalPodAutoscaler", "ServiceAccount"),
+    )
+}
 _FREE_FORM_KINDS = ("ConfigMap", "Secret", "CustomResourceDefinition")
 
 
@@ -146,15 +155,95 @@ class LenientLoader(StrictLoader):
                 key.tag = f"{_TAG}str"
 
 
-def check_directives(text: str | bytes) -> None:
-    """Raise `YAMLError` if the text has enough %TAG directives to make parsing slow."""
-    count = text.count("%TAG") if isinstance(text, str) else text.replace(b"\0", b"").count(b"%TAG")
-    if count > _MAX_TAG_DIRECTIVES:
-        raise yaml.YAMLError(f"more than {_MAX_TAG_DIRECTIVES} %TAG directives")
+class LimitError(yaml.MarkedYAMLError):
+    """A document exceeds a limit."""
+
+
+def check_yaml_limits(text: str) -> None:
+    """Raise `YAMLError` if a text is invalid, or exceeds a limit once its aliases are expanded. Nothing is built."""
+    if text.count("%TAG") > _MAX_TAG_DIRECTIVES:
+        raise LimitError(problem=f"more than {_MAX_TAG_DIRECTIVES} %TAG directives")
+    anchors: dict[str | None, tuple[int, int]] = {}  # the number of values and of levels
+    parents: list[tuple[str | None, int, int]] = []  # anchor, and n_values and deepest before the collection began
+    n_values = n_aliased = deepest = 0
+    for event in yaml.parse(text, yaml.CSafeLoader):
+        if isinstance(event, yaml.ScalarEvent):
+            size = 1 + len(event.value) // _CHARS_PER_VALUE
+            anchors[event.anchor] = (size, 0)
+            n_values += size
+        elif isinstance(event, yaml.CollectionStartEvent):
+            anchors[event.anchor] = (MAX_ALIASED_VALUES + 1, 0)  # An alias inside it would be recursive.
+            parents.append((event.anchor, n_values, deepest))
+            n_values += 1
+            deepest = len(parents)
+        elif isinstance(event, yaml.CollectionEndEvent):
+            anchor, n_values_before, deepest_before = parents.pop()
+            anchors[anchor] = (n_values - n_values_before, deepest - len(parents))
+            deepest = max(deepest, deepest_before)
+        elif isinstance(event, yaml.AliasEvent):
+            size, levels = anchors.get(event.anchor, (0, 0))
+            n_values += size
+            n_aliased += size
+            deepest = max(deepest, len(parents) + levels)
+        if deepest > MAX_DEPTH:
+            raise LimitError(problem=_TOO_DEEP, problem_mark=event.start_mark)
+        if n_aliased > MAX_ALIASED_VALUES:
+            problem = f"aliases are recursive or expand to more than {MAX_ALIASED_VALUES:,} values"
+            raise LimitError(problem=problem, problem_mark=event.start_mark)
+
+
+def _check_depth(document: object) -> None:
+    level = [document]
+    for _ in range(MAX_DEPTH):
+        children = (
+            part.values() if isinstance(part, dict) else part for part in level if isinstance(part, dict | list)
+        )
+        level = [child for values in children for child in values if isinstance(child, dict | list)]
+        if not level:
+            return
+    raise LimitError(problem=_TOO_DEEP)
+
+
+def load_documents(text: str, loader: LoaderClass) -> list[Any]:
+    """Return the documents of a text that are not empty, or raise `YAMLError`. JSON is tried first for its speed."""
+    try:
+        documents = [msgspec.json.decode(text)]
+    except JSON_ERRORS:  # YAML, or neither
+        check_yaml_limits(text)
+        documents = list(yaml.load_all(text, loader))
+    else:
+        _check_depth(documents[0])
+    _respell_kinds(documents)
+    return [document for document in documents if document is not None]
+
+
+def _respell_kinds(objects: list[Any]) -> None:
+    for each in objects:
+        if isinstance(each, dict) and isinstance(kind := each.get("kind"), str):
+            if "." not in str(each.get("apiVersion")):  # A custom resource may have any name.
+                each["kind"] = _BUILT_IN_KINDS.get(kind.lower(), kind)
+            if isinstance(each.get("items"), list):
+                _respell_kinds(each["items"])
+
+
+def describe_error(where: object, text: str, error: Exception) -> str:
+    """Describe an error in a JSON or YAML text in one line, which begins with `where`."""
+    problem = getattr(error, "problem", None) or (str(error).splitlines() or ["?"])[0]
+    if mark := getattr(error, "problem_mark", None):
+        where = f"{where}, line {mark.line + 1}"
+        line = "".join(text.split("\n")[mark.line : mark.line + 1])
+        if line.lstrip(" ").startswith("\t"):
+            problem = "the line is indented with a tab; use spaces"
+        elif line.startswith("```"):
+            problem = "remove the code fence"
+        elif pasted := re.search(r"(^ *|:)\N{NO-BREAK SPACE}", text, re.MULTILINE):
+            number = text.count("\n", 0, pasted.end()) + 1
+            problem = f"{problem}; replace the no-break space in line {number} with a space"
+    return f"{where}: {problem}" if isinstance(error, LimitError) else f"{where}: not YAML or JSON: {problem}"
 
 
 def parse_documents(file: Path, text: str, *, lenient: bool = False) -> list[Any]:
-    """Parse the documents in a JSON or YAML text. JSON is tried first because it is much faster.
+    """Parse the documents in a JSON or YAML text.
 
     With `lenient`, the text may be empty, and is read with `LenientLoader`.
 
@@ -162,133 +251,9 @@ def parse_documents(file: Path, text: str, *, lenient: bool = False) -> list[Any
         BadInput: If the text is invalid or empty. The message names `file`.
     """
     try:
-        try:
-            documents = [msgspec.json.decode(text)]
-        except (msgspec.MsgspecError, RecursionError):  # YAML, or neither
-            check_directives(text)
-            documents = list(yaml.load_all(text, LenientLoader if lenient else StrictLoader))
-            if "*" in text:  # aliases
-                _count_expanded_values(documents, {})
-    except yaml.MarkedYAMLError as error:
-        line = f", line {error.problem_mark.line + 1}" if error.problem_mark else ""
-        raise BadInput(f"{file}{line}: not YAML or JSON: {error.problem}") from None
-    except (yaml.YAMLError, RecursionError, ValueError) as error:
-        raise BadInput(f"{file}: not YAML or JSON: {str(error).splitlines()[0]}") from None
-    documents = [document for document in documents if document is not None]
+        documents = load_documents(text, LenientLoader if lenient else StrictLoader)
+    except (yaml.YAMLError, ValueError) as error:
+        raise BadInput(describe_error(file, text, error)) from None
     if not documents and not lenient:
         raise BadInput(f"{file}: empty")
     return documents
-
-
-def _count_expanded_values(part: object, sizes: dict[int, int]) -> int:
-    """Count the values in `part` after alias expansion, caching the counts in `sizes` by object ID.
-
-    Raises:
-        ValueError: If there are too many values or an alias is recursive.
-    """
-    if not isinstance(part, dict | list):
-        return 1
-    size = sizes.get(id(part))
-    if size is None:
-        sizes[id(part)] = _MAX_EXPANDED_VALUES  # placeholder that makes a recursive alias exceed the limit
-        size = 1 + sum(
-            _count_expanded_values(child, sizes) for child in (part.values() if isinstance(part, dict) else part)
-        )
-        sizes[id(part)] = size
-    if size >= _MAX_EXPANDED_VALUES:
-        raise ValueError("aliases are recursive or expand to too many values")
-    return size
-
-
-_FIRST_KEY = re.compile(r"(?P<indent> *)- (?P<key>[A-Za-z][\w.-]*:.*)")
-_BLOCK = re.compile(r"(?P<indent> *)(?:- +)?[A-Za-z][\w.-]*:\s*[|>][+-]?\s*")
-_KEY = re.compile(r"(?P<indent> *)(?:- +)?[A-Za-z][\w.-]*:(?:\s|$)")
-
-
-class _WorkflowLoader(yaml.SafeLoader):
-    """Safe YAML loader that rejects duplicate keys."""
-
-
-def _construct_unique_mapping(loader: _WorkflowLoader, node: yaml.MappingNode) -> dict[Any, Any]:
-    loader.flatten_mapping(node)
-    mapping: dict[Any, Any] = {}
-    for key_node, value_node in node.value:
-        key = loader.construct_object(key_node, deep=True)
-        if isinstance(key, (list, dict)):
-            raise yaml.constructor.ConstructorError(None, None, "a key must be a scalar", key_node.start_mark)
-        if key in mapping:
-            raise yaml.constructor.ConstructorError(None, None, f"duplicate key {key}", key_node.start_mark)
-        mapping[key] = loader.construct_object(value_node, deep=True)
-    return mapping
-
-
-use_kubernetes_scalars(_WorkflowLoader)
-_WorkflowLoader.add_constructor(yaml.resolver.BaseResolver.DEFAULT_MAPPING_TAG, _construct_unique_mapping)
-
-
-def parse_flattened_yaml(text: str, where: str) -> Iterator[dict[str, Any]]:
-    """Yield the mappings in a YAML text. If it is invalid, retry with `repair_indentation`.
-
-    Raises:
-        BadInput: If the text cannot be parsed. The message names `where` and the line.
-    """
-    try:
-        documents = list(yaml.load_all(text, _WorkflowLoader))
-    except yaml.YAMLError as first:
-        try:
-            documents = list(yaml.load_all(repair_indentation(text), _WorkflowLoader))
-        except (yaml.YAMLError, RecursionError):
-            raise BadInput(f"{where}: {_describe_error(first)}") from None
-    except RecursionError:
-        raise BadInput(f"{where}: nested too deeply") from None
-    for document in documents:
-        if isinstance(document, dict):
-            yield document
-        elif document is not None:
-            raise BadInput(f"{where}: each document must be an object")
-
-
-def repair_indentation(text: str) -> str:
-    """Restore the indentation that is needed for a flattened text to parse.
-
-    A ``- name: x`` line is aligned with the more deeply indented fields that follow it. The lines after ``key: |``
-    are indented into the block, up to the next line at the key's depth that looks like a field.
-    """
-    lines = text.splitlines()
-    result: list[str] = []
-    block: int | None = None
-    below = _next_nonblank_lines(lines)
-    for line, following in zip(lines, below, strict=True):
-        depth = len(line) - len(line.lstrip(" "))
-        if block is not None:
-            key = _KEY.match(line)
-            if line.strip() and key and depth <= block:
-                block = None
-            else:
-                result.append(line if depth > block or not line.strip() else f"  {line}")
-                continue
-        item = _FIRST_KEY.fullmatch(line)
-        deeper = _KEY.match(following)
-        if item and deeper and len(deeper["indent"]) > depth + 2:
-            line = f"{item['indent']}-{' ' * (len(deeper['indent']) - depth - 1)}{item['key']}"
-        start = _BLOCK.fullmatch(line)
-        if start:
-            block = len(line) - len(line.lstrip(" -"))
-        result.append(line)
-    return "\n".join(result)
-
-
-def _next_nonblank_lines(lines: list[str]) -> list[str]:
-    """Return, for each line, the next line that is not blank."""
-    result: list[str] = []
-    following = ""
-    for line in reversed(lines):
-        result.append(following)
-        following = line if line.strip() else following
-    return result[::-1]
-
-
-def _describe_error(error: yaml.YAMLError) -> str:
-    mark = getattr(error, "problem_mark", None)
-    problem = str(getattr(error, "problem", None) or error).split("\n")[0]
-    return f"line {mark.line + 1}: {problem}" if mark else problem

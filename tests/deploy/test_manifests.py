@@ -15,7 +15,7 @@ from colocation_advisor.server.metrics import pipeline_health
 from jobs.config import Settings
 from jobs.runtime.request_counters import ServerCounters
 from jobs.runtime.status_files import WriterStatus
-from pipeline.objects import parse_workflow_yaml
+from pipeline.objects import workflow_from_mapping
 from rules.recommend import recommend
 from rules.view.policy_settings import Policy
 from rules.view.view import load_view
@@ -58,7 +58,7 @@ def test_workflow_samples_match_the_crd_and_can_be_parsed(name: str) -> None:
         definition["spec"]["names"]["kind"],
     )
     jsonschema.validate(sample, version["schema"]["openAPIV3Schema"])
-    [workflow] = parse_workflow_yaml(SAMPLES[name], name)
+    workflow = workflow_from_mapping(sample)
     assert [action.name for action in workflow.actions] == [action["name"] for action in sample["spec"]["actions"]]
     used_fields = {field for action in sample["spec"]["actions"] for field in action}
     described = version["schema"]["openAPIV3Schema"]["properties"]["spec"]["properties"]["actions"]["items"][

@@ -21,8 +21,9 @@ def pipe(tmp_path: Path) -> Path:
     return tmp_path / "pipe"
 
 
-def test_strips_byte_order_mark(tmp_path: Path) -> None:
-    (tmp_path / "f").write_bytes("\ufeffé\n".encode())
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+def test_detects_encoding(tmp_path: Path, encoding: str) -> None:
+    (tmp_path / "f").write_bytes("é\n".encode(encoding))
     assert file_io.read_text(tmp_path / "f") == "é\n"
 
 
@@ -58,15 +59,15 @@ def test_waits_for_non_blocking_stdin(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("content", "why"),
     [
-        (b"\xff", "not UTF-8 text"),
-        (b"x" * 11, "input exceeds the limit of 10 bytes"),
-        (None, "No such file or directory"),
+        (b"\xff", ", line 1: not UTF-8 or UTF-16 text; save it as UTF-8, uncompressed"),
+        (b"x" * 11, ": input exceeds the limit of 10 bytes"),
+        (None, ": No such file or directory"),
     ],
 )
 def test_read_error_names_the_file(tmp_path: Path, content: bytes | None, why: str) -> None:
     if content is not None:
         (tmp_path / "f").write_bytes(content)
-    with pytest.raises(BadInput, match=f"^{tmp_path}/f: {why}$"):
+    with pytest.raises(BadInput, match=f"^{tmp_path}/f{why}$"):
         file_io.read_text(tmp_path / "f", 10)
 
 

@@ -11,7 +11,7 @@ import pytest
 import yaml
 from msgspec import structs
 
-from pipeline.objects import parse_workflow_yaml
+from pipeline.objects import workflow_from_mapping
 from rules.recommend import Recommendation
 from rules.view.policy_settings import Policy
 from tests.support import scheduler_oracle
@@ -122,7 +122,7 @@ def test_workflow_of_the_pod_is_read():
 
 
 def test_workflow_stores_the_order_of_its_functions_and_annotations():
-    [read] = parse_workflow_yaml(CODE_1, "code 1")
+    read = workflow_from_mapping(yaml.safe_load(CODE_1))
     ids = {action.id: action.name for action in read.actions}
     assert [ids[item] for item in read.order] == ["hello", "world"]
     assert read.annotations["version"] == "1"

@@ -19,6 +19,7 @@ from jobs.runtime.http_limits import (
     REQUEST_TIMEOUT_S,
 )
 from jobs.runtime.litestar_setup import MAX_YAML_BYTES
+from pipeline.objects.yaml_loader import MAX_ALIASED_VALUES, MAX_DEPTH
 
 _INTRODUCTION = f"""\
 # HTTP API
@@ -41,7 +42,9 @@ In `/v1/workloads`, `/v1/interference` and `/v1/evidence`, a workload's name may
 | Request headers | {MAX_HEADER_BYTES >> 10} KiB (status 431) |
 | Request body | {MAX_BODY_BYTES >> 20} MiB (status 413) |
 | Admission review | {MAX_REVIEW_BYTES >> 20} MiB (status 413; the API server admits the pod unchanged) |
-| Request body in YAML | {MAX_YAML_BYTES >> 20} MiB, without aliases |
+| Request body in YAML | {MAX_YAML_BYTES >> 20} MiB |
+| Nesting of JSON and YAML, also in files | {MAX_DEPTH} levels |
+| Values that YAML aliases add, also in files | {MAX_ALIASED_VALUES:,} |
 """
 #: Descriptions and shell commands. The placeholder stands for the server's URL.
 EXAMPLES = (

@@ -95,3 +95,25 @@ def test_an_upgrade_keeps_the_known_calls_and_exports_them(store, tmp_path, monk
     [exported] = (tmp_path / "export/calls/cluster=east").glob("day=*/*.parquet")
     [row] = pq.ParquetFile(exported).read().to_pylist()
     assert list(row.values()) == [NOON - timedelta(seconds=30), 30.0, "a", "b", "", None, None, True]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("real_store_creation")
+def test_an_upgrade_puts_kinds_in_lower_case_but_not_packages(store, monkeypatch):
+    names = ["guest/Images/resize", "shop/Deployment/Search"]
+    earlier = tuple(script for script in migrations.load_scripts() if script[0] < 27)
+    with monkeypatch.context() as patch:
+        patch.setattr(migrations, "load_scripts", lambda folder="": earlier)
+        put(store, "windows", *(window(0, seconds=30.0, workload=name, pod=name) for name in names))
+        fill = f"""
+            INSERT INTO activations (cluster, activation_id, function, version, kind, "start", status_code, composite,
+                caused_by, collected) VALUES ('east', 'a', '{names[0]}', '', '', now(), 0, false, '', now());
+            INSERT INTO incidents VALUES ('east', 'i', now(), now(), 'neighbour', '', '{{"workload":"{names[1]}"}}')
+        """
+        store.write(lambda con: con.execute(fill))
+    query = "SELECT workload FROM windows UNION ALL SELECT document FROM incidents ORDER BY 1"
+    assert Store(store.path).read(lambda con: con.execute(query).fetchall()) == [
+        ("guest/Images/resize",),
+        ("shop/deployment/Search",),
+        ('{"workload":"shop/deployment/Search"}',),
+    ]

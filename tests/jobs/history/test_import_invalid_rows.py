@@ -110,17 +110,16 @@ def test_rejected_records_cause_exit_code_3(tmp_path, capsys):
 
 @pytest.mark.slow
 def test_warns_only_about_file_with_implausibly_old_times(store, tmp_path):
-    """1714521600 is 1 May 2024 in seconds, but 20 January 1970 in milliseconds."""
     old, new = tmp_path / "old.csv", tmp_path / "new.csv"
     head = "activation_id,function,start,end,node\n"
-    old.write_text(f"{head}a,ns/f,1714521600,1714521605,n1\n")
+    old.write_text(f"{head}a,ns/f,60000,60005,n1\n")
     new.write_text(f"{head}b,ns/f,0,5,n1\n{GOOD}")
     outcome = importing.import_files(
         Settings(), "activations", [old, new], cluster="c1", now=lambda: NOW, store=store
     )
     assert outcome.rows == 3
     assert outcome.notes == (
-        f"{old}: the latest start is 1970-01-20T20:15:21Z; check that numeric times are epoch milliseconds",
+        f"{old}: the latest start is 1970-01-01T00:01:00Z; check that numeric times are epoch milliseconds",
     )
 
 
@@ -156,14 +155,12 @@ def test_reports_first_invalid_parquet_row(import_error):
 def test_rejects_random_bytes(import_error, head):
     bytes_ = head + random.Random(3).randbytes(5000)
     damaged = ": corrupt Parquet file"
-    text = ", line 1: not a Parquet or CSV file; it contains invalid UTF-8"
+    text = ", line 1: not UTF-8 or UTF-16 text; save it as UTF-8, uncompressed"
     assert import_error(bytes_, name="a.parquet") == (damaged if head else text)
 
 
 def test_reports_line_with_invalid_utf8(import_error):
-    assert import_error(HEAD.encode() + GOOD.encode() + b"a,ns/\xff,1,2,\n").startswith(
-        ", line 3: not a Parquet or CSV file"
-    )
+    assert import_error(HEAD.encode() + GOOD.encode() + b"a,ns/\xff,1,2,\n").startswith(", line 3: not UTF-8")
 
 
 @pytest.mark.parametrize(

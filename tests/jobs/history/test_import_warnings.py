@@ -67,19 +67,9 @@ def test_node_warning_considers_all_files(run_import, tmp_path):
 @pytest.mark.parametrize(
     ("text", "name", "message"),
     [
-        (
-            "activation_id;function;start;end\n",
-            "a.csv",
-            "a.csv: values appear to be separated by semicolons",
-        ),
-        ("activation_id\tfunction\tstart\tend\n", "a.csv", "a.csv: values appear to be separated by tabs"),
-        (
-            "plain text; no table\n",
-            "a.csv",
-            "a.csv: not a JSON, CSV or Parquet file; it begins with 'plain text; no table'",
-        ),
-        ("activation_id\n", "a.csv", "a.csv: not a JSON, CSV or Parquet file; it begins with 'activation_id'"),
-        ("plain text\n", "a.csv", "a.csv: not a JSON, CSV or Parquet file; it begins with 'plain text'"),
+        ("plain text; no table\n", "a.csv", "a.csv: missing column activation_id; the required columns are"),
+        ("activation_id\n", "a.csv", "activation_id, function, start, end, but the header is 'activation_id'"),
+        ("PK\x03\x04", "a.xlsx", "a.xlsx: is a workbook"),
         (
             '{"activation_id": "a", "function": "ns/f", "start": 1, "end": 2}\n' * 2,
             "a.json",

@@ -177,7 +177,7 @@ def test_openwhisk_records_with_node_and_pod(run_import, file, store, form):
         (HEAD + "a,ns/f,2024-13-01T00:00:00Z,5,,,\n", "line 2: start '2024-13-01T00:00:00Z'"),
         (HEAD + "a,ns/f,0,5,,,\nb,ns/f,10,5,,,\n", "line 3: end '5': is before the start"),
         (HEAD + "a,,0,5,,,\n", "line 2: function: missing"),
-        (HEAD + "a,f,0,5,nan,,\n", "line 2: init_ms 'nan'"),
+        (HEAD + "a,f,0,5,inf,,\n", "line 2: init_ms 'inf'"),
         (HEAD + "a,f,0,5,-1,,\n", "line 2: init_ms '-1': is negative"),
         (HEAD + "a,f,0,5,,1.5,\n", "line 2: status_code '1.5'"),
         (HEAD + "a,f,1e20,1e20,,,\n", "line 2: start '1e20'"),
@@ -294,14 +294,9 @@ def test_single_conflict_message_is_singular(run_import, file):
     )
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("form", ["csv", "json"])
-def test_warns_about_times_in_seconds(run_import, file, form):
-    record = RECORD | {"start": 1_790_000_000, "end": 1_790_000_001}
-    table = "activation_id,function,start,end,node\na,ns/f,1790000000,1790000001,n1\n"
-    text = table if form == "csv" else json.dumps(record)
-    [note] = run_import("activations", file(f"a.{form}", text)).notes
-    assert note.endswith("the latest start is 1970-01-21T17:13:20Z; check that numeric times are epoch milliseconds")
+def test_rejects_records_with_times_in_seconds(run_import, file):
+    with pytest.raises(BadInput, match="start 1790000000: is in seconds"):
+        run_import("activations", file("a.json", json.dumps(RECORD | {"start": 1_790_000_000, "end": 1_790_000_001})))
 
 
 @pytest.mark.slow
@@ -354,7 +349,7 @@ def test_profiles_replace_previous_declarations(run_import, file, store):
 
 
 def test_rejects_invalid_profile_amounts(run_import, file):
-    for value in ("NaN", "inf", "-1", "many"):
+    for value in ("inf", "-1", "many"):
         with pytest.raises(BadInput, match="line 2: cpu_cores"):
             run_import("profiles", file("p.csv", f"function,cpu_cores\nf,{value}\n"))
 

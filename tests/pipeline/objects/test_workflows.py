@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from pipeline.errors import BadInput
-from pipeline.objects import parse_workflow, parse_workflow_yaml, workflow_from_mapping
+from pipeline.objects import parse_workflow, workflow_from_mapping
 from pipeline.records import Workflow, WorkflowAction
 
 MIB = 2.0**20
@@ -62,58 +62,6 @@ spec:
           memory: 256
 """
 
-#: The same text after a formatter took the indentation of everything but the innermost lists and maps.
-FLAT = """
-apiVersion: wp5.physics-faas.eu/v1alpha1
-kind: Workflow
-metadata:
-name: pair
-namespace: shop
-annotations:
-    id: "77aa"
-    version: "1"
-    cluster: cluster1
-spec:
-execution: NativeSequence
-listOfActions:
-    - id: a1
-    - id: b2
-native: true
-platform: openWhisk
-actions:
-- name: first
-    description: "the first"
-    id: a1
-    version: 1.0.0
-    runtime: nodejs
-    code: |
-    function main(m) {
-    //a remark: with a colon
-    return m;
-    }
-    annotations:
-    optimizationGoal: Performance
-    importance: "High"
-    resources:
-    limits:
-        memory: 128
-    requests:
-        cpu: 1
-        memory: 128
-    extraResources:
-    gpu: true
-    diskType: ssd
-    performanceProfile:
-    cpu: medium
-    memory: Low
-    networkTransmitted: low
-- name: second
-    id: b2
-    resources:
-    limits:
-        memory: 256
-"""
-
 FIRST = WorkflowAction(
     name="first",
     id="a1",
@@ -133,9 +81,8 @@ def facts(parsed: Workflow) -> tuple[object, ...]:
     return parsed.namespace, parsed.name, parsed.id, parsed.cluster, parsed.execution, parsed.native, parsed.platform
 
 
-@pytest.mark.parametrize("text", [INDENTED, FLAT], ids=["indented", "flat"])
-def test_indented_and_flat_forms_are_equivalent(text: str) -> None:
-    [parsed] = parse_workflow_yaml(text, "w.yaml")
+def test_parses_indented_form() -> None:
+    parsed = workflow_from_mapping(yaml.safe_load(INDENTED))
     assert facts(parsed) == ("shop", "pair", "77aa", "cluster1", "NativeSequence", True, "openWhisk")
     assert parsed.order == ("a1", "b2")
     first, second = parsed.actions
@@ -146,7 +93,6 @@ def test_indented_and_flat_forms_are_equivalent(text: str) -> None:
 
 
 def test_flat_form_does_not_depend_on_key_order() -> None:
-    [flat] = parse_workflow_yaml(FLAT, "w.yaml")
     from_api = {
         "metadata": {"name": "pair", "namespace": "shop"},
         "spec": {
@@ -160,7 +106,7 @@ def test_flat_form_does_not_depend_on_key_order() -> None:
             ]
         },
     }  # fmt: skip
-    assert parse_workflow(json.dumps(from_api).encode()).actions[0] == flat.actions[0]
+    assert parse_workflow(json.dumps(from_api).encode()).actions[0] == FIRST
 
 
 def test_flat_amount_applies_to_requests_and_limits() -> None:
@@ -270,34 +216,3 @@ def test_error_names_workflow_and_field(change: dict[str, Any], field: str) -> N
     with pytest.raises(BadInput, match=f"workflow pair: .*{field}") as caught:
         workflow_from_mapping(document)
     assert "\n" not in str(caught.value)
-
-
-def test_duplicate_key_error_names_line() -> None:
-    text = INDENTED.replace("      id: b2\n", "      id: b2\n      id: b3\n")
-    with pytest.raises(BadInput, match=r"w\.yaml: line \d+: duplicate key id"):
-        list(parse_workflow_yaml(text, "w.yaml"))
-
-
-@pytest.mark.parametrize("text", ["a: [", "\t- x: 1", "just words", "- 1"])
-def test_invalid_yaml_error_names_file(text: str) -> None:
-    with pytest.raises(BadInput, match=r"^w\.yaml: ") as caught:
-        list(parse_workflow_yaml(text, "w.yaml"))
-    assert "\n" not in str(caught.value)
-
-
-def test_lists_and_several_documents() -> None:
-    one = yaml.safe_load(INDENTED)
-    text = yaml.safe_dump_all([{"kind": "WorkflowList", "items": [one, one]}, None, one])
-    assert [parsed.name for parsed in parse_workflow_yaml(text, "w.yaml")] == ["pair"] * 3
-
-
-def test_parses_published_sample(real: Any) -> None:
-    seed = (real.parent.parent / "seeds" / "co-location.md").read_text()
-    block = seed.split("```yaml\n", 1)[1].split("```", 1)[0]
-    text = "\n".join(line.removeprefix("    ") for line in block.splitlines())
-    [parsed] = parse_workflow_yaml(text, "sample")
-    hello, world = parsed.actions
-    assert facts(parsed)[:4] == ("physics-namespace", "hello-sequence", "19fe4293742e0b2c", "cluster1")
-    assert (hello.extra_resources, hello.importance) == ({"gpu": True, "diskType": "ssd"}, "high")
-    assert hello.performance_profile == {"cpu": "medium", "memory": "low", "networkTransmitted": "low"}
-    assert (hello.cpu_request, hello.memory_limit, world.memory_limit) == (1.0, 128 * MIB, 256 * MIB)

@@ -14,7 +14,6 @@ from pipeline.objects import yaml_loader
 READERS = {
     "file": lambda source: yaml_loader.parse_documents(Path("f"), source)[0],
     "body": lambda source: litestar_setup.parse_object(source.encode()),
-    "resource": lambda source: next(yaml_loader.parse_flattened_yaml(source, "f")),
 }
 
 
@@ -60,11 +59,44 @@ def test_limits_tag_directives(reader: str) -> None:
         READERS[reader](many)
 
 
-@pytest.mark.slow
-def test_rejects_deep_nesting() -> None:
-    with pytest.raises(BadInput, match=r"^f: [^\n]+$"):
-        next(yaml_loader.parse_flattened_yaml("a: " + "[" * 5000, "f"))
+@pytest.mark.parametrize("reader", READERS)
+@pytest.mark.parametrize("start", ["a: ", '{"a": '], ids=["YAML", "JSON"])
+def test_limits_nesting(reader: str, start: str) -> None:
+    def nest(levels: int) -> str:
+        return start + "[" * (levels - 1) + "]" * (levels - 1) + "}" * start.count("{")
+
+    assert list(READERS[reader](nest(100))) == ["a"]
+    for levels in (101, 200_000):
+        with pytest.raises(BadInput, match=r"nested more than 100 levels deep$|maximum nesting depth$"):
+            READERS[reader](nest(levels))
 
 
-def test_repairs_indentation_across_blank_lines() -> None:
-    assert yaml_loader.repair_indentation("- name: x\n\n\n      kind: y") == "-     name: x\n\n\n      kind: y"
+@pytest.mark.parametrize("reader", READERS)
+def test_letter_case_of_built_in_kinds_does_not_matter(reader: str) -> None:
+    document = READERS[reader]("kind: list\nitems: [{kind: CRONJOB}, {kind: JOB, apiVersion: example.com/v1}]")
+    assert [each["kind"] for each in (document, *document["items"])] == ["List", "CronJob", "JOB"]
+
+
+@pytest.mark.parametrize("reader", READERS)
+def test_expands_anchors_and_merge_keys(reader: str) -> None:
+    document = READERS[reader]("a: &small {cpu: 1, memory: 2}\nb: *small\nc: {<<: *small, cpu: 3}")
+    assert (document["b"], document["c"]) == ({"cpu": 1, "memory": 2}, {"cpu": 3, "memory": 2})
+
+
+@pytest.mark.parametrize("reader", [*READERS, "manifest"])
+@pytest.mark.parametrize(
+    ("first", "template", "lines", "problem"),
+    [
+        ("[1]", "[" + "*,  " * 10 + "]", 7, "more than 1,000,000 values"),
+        ("{x: 1}", "{<<: [" + "*, " * 10 + "]}", 7, "more than 1,000,000 values"),
+        ("x" * 200_000, "[" + "*, " * 10 + "]", 4, "more than 1,000,000 values"),
+        ("[1]", "[*]", 101, "more than 100 levels"),
+    ],
+    ids=["lists", "merge keys", "long string", "depth"],
+)
+def test_limits_aliases(tmp_path: Path, reader: str, first: str, template: str, lines: int, problem: str) -> None:
+    text = f"a0: &a0 {first}\n"
+    text += "".join(f"a{n}: &a{n} {template.replace('*', f'*a{n - 1}')}\n" for n in range(1, lines))
+    (tmp_path / "m.yaml").write_text(text)
+    with pytest.raises(BadInput, match=rf", line \d+: .*{problem}"):
+        READERS.get(reader, lambda _: input_files.read_manifests(tmp_path / "m.yaml"))(text)

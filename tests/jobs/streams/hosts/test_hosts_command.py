@@ -117,7 +117,7 @@ def test_default_output_is_tables(files, capsys):
         (("job: ex", "job: ex\njob: other"), "job.yaml, line 3: not YAML or JSON: duplicate key 'job'"),
         (("job: ex", "on: ex"), "job.yaml, line 2: not YAML or JSON: the key on must be a string; put it in quotes"),
         (("job: ex", "---\njob: x\n---\njob: ex"), "job.yaml: expected one job, found 2 documents"),
-        (("template: {", "template: &t {metadata: *t, "), "job.yaml: not YAML or JSON: aliases"),
+        (("template: {", "template: &t {metadata: *t, "), "job.yaml, line 9: aliases"),
         (("spec: {", "spec: {tolerations: [5], "), "pod job.yaml: pes[0].template: Expected `object`, got `int`"),
         (
             ("template: {", "template: {kind: Deployment, "),
@@ -155,10 +155,10 @@ def test_invalid_job_exits_2_with_one_line(files, capsys, change, expected):
             "nodes.json: node a is listed twice",
         ),
         ("[3]", "nodes.json: expected a Kubernetes object, found int"),
-        ("&a\n- *a", "nodes.json: not YAML or JSON: aliases"),
+        ("&a\n- *a", "nodes.json, line 2: aliases"),
         (
             "a0: &a0 [x, x]\n" + "".join(f"a{at}: &a{at} [*a{at - 1}, *a{at - 1}]\n" for at in range(1, 60)),
-            "nodes.json: not YAML or JSON: aliases",
+            "nodes.json, line 18: aliases",
         ),
     ],
 )

@@ -1,0 +1,66 @@
+"""The usual spellings of missing values, numbers and times in tables."""
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+MISSING_TEXT: Final = ("NULL", "Null", "null", "\\N", "N/A", "n/a", "#N/A", "<NA>", "<none>", "None", "NaN", "nan")
+#: R's NA is also North America, so it is text in a column of zones.
+MISSING: Final = (*MISSING_TEXT, "NA")
+MISSING_NUMBER: Final = (*MISSING, "na", "none", "nil", "NaT", "undefined", "-", "\N{EN DASH}", "\N{EM DASH}")
+
+#: A number whose only mark could separate either decimals or thousands.
+AMBIGUOUS_NUMBER: Final = r"^[+-]?[1-9]\d{0,2}[.,]\d{3}$"
+_OTHER_MARK: Final = {".": ",", ",": "."}
+_GROUP_MARKS: Final = " '\N{RIGHT SINGLE QUOTATION MARK}\N{NO-BREAK SPACE}\N{NARROW NO-BREAK SPACE}"
+
+LOCAL_TIME: Final = r"^\d{4}-\d\d-\d\d[T ]\d\d:\d\d(:\d\d(\.\d+)?)?"
+ZONED_TIME: Final = rf"{LOCAL_TIME}(Z|[+-]\d\d(:?\d\d)?)$"
+#: Replacements that turn the times of SQL databases, Go and Java into ISO 8601, to the microsecond.
+_TIME_REPLACEMENTS: Final = (
+    (r"^(\d{4})/(\d\d)/", r"\1-\2-"),
+    (r"(:\d\d)[.,](\d{1,6})\d*", r"\1.\2"),
+    (r" ?(?:UTC|GMT)?([+-]\d\d:?\d\d)(?: [A-Z]+|\[.*\])?$", r"\1"),
+    (r" ?(UTC|GMT|Z\[.*\])$", "Z"),
+)
+
+
+def number_pattern(mark: str) -> str:
+    """Return a pattern for the numbers with a decimal mark, whose thousands may be grouped."""
+    whole = rf"[1-9]\d{{0,2}}([{_OTHER_MARK[mark]}{_GROUP_MARKS}]\d{{3}})+|\d+"
+    return rf"(?i)^[+-]?((({whole})({re.escape(mark)}\d*)?|{re.escape(mark)}\d+)(e[+-]?\d+)?|nan|inf|infinity)$"
+
+
+def find_decimal_mark(columns: Sequence[pa.ChunkedArray], separator: str) -> str:
+    """Return the decimal mark of a CSV file's columns of numbers, or "" if no value shows it."""
+    if separator != ";" and not any(pc.any(pc.match_substring(column, ",")).as_py() for column in columns):
+        return "."
+    for mark, other in _OTHER_MARK.items():
+        for column in map(pc.utf8_trim_whitespace, columns):
+            fits, fits_other = (pc.match_substring_regex(column, number_pattern(each)) for each in (mark, other))
+            if pc.any(pc.and_not(fits, fits_other)).as_py():
+                return mark
+    return ""
+
+
+def normalize_numbers(texts: pa.ChunkedArray, mark: str) -> pa.ChunkedArray:
+    """Convert strings that match `number_pattern` to floats."""
+    ungrouped = pc.replace_substring_regex(texts, f"[{_OTHER_MARK[mark]}{_GROUP_MARKS}]", "")
+    return pc.replace_substring(ungrouped, mark, ".").cast(pa.float64())
+
+
+def normalize_epochs(texts: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Remove the marks between the thousands of times since the epoch, and turn a decimal comma into a point."""
+    is_grouped = pc.match_substring_regex(texts, rf"^\d{{1,3}}([.,{_GROUP_MARKS}]\d{{3}}){{3,}}$")
+    return pc.if_else(is_grouped, pc.replace_substring_regex(texts, r"\D", ""), pc.replace_substring(texts, ",", "."))
+
+
+def normalize_times(texts: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Respell times so that those with a time zone match `ZONED_TIME`."""
+    texts = pc.utf8_upper(texts)
+    for pattern, replacement in _TIME_REPLACEMENTS:
+        texts = pc.replace_substring_regex(texts, pattern, replacement)
+    return texts
