@@ -27,6 +27,7 @@ from pipeline.clients.http_helpers import (
     without_credentials,
 )
 from pipeline.errors import JSON_ERRORS, BadInput, PermanentError, SourceError, TemporaryError
+from pipeline.file_io import read_text
 from pipeline.retry import MAX_ATTEMPTS, retry_request
 
 SOURCE = "openwhisk"
@@ -59,8 +60,8 @@ def read_key(*, key: str | None = None, file: Path | None = None, variable: str 
     if file is not None:
         origin = str(file)
         try:
-            key = file.read_text(encoding="utf-8")
-        except (OSError, UnicodeDecodeError):
+            key = read_text(file)
+        except BadInput:
             raise BadInput(f"openwhisk key_file: {file}: cannot be read") from None
     elif variable is not None:
         origin = f"environment variable {variable}"

@@ -43,6 +43,7 @@ from pipeline.clients.http_helpers import (
 )
 from pipeline.clients.prometheus_auth import CloudAuth, Credentials
 from pipeline.errors import JSON_ERRORS, BadInput, PermanentError, SourceError, TemporaryError
+from pipeline.file_io import read_text
 from pipeline.records import Labels, Rejection, Series
 from pipeline.retry import MAX_ATTEMPTS, retry_request
 
@@ -212,8 +213,8 @@ class PrometheusClient:
                 raise BadInput(f"client certificate: {name}: no such file")
         if password_file is not None:
             try:
-                password = password_file.read_text(encoding="utf-8").rstrip("\r\n")
-            except (OSError, UnicodeDecodeError):
+                password = read_text(password_file).rstrip("\n")
+            except BadInput:
                 raise BadInput(f"{password_file}: cannot read the password") from None
         context = None
         if ca_file is not None and not insecure and parts.scheme == "https":

@@ -15,6 +15,7 @@ import requests
 
 from pipeline.clients.http_helpers import is_header_safe
 from pipeline.errors import BadInput, ColocationError, PermanentError, SourceError
+from pipeline.file_io import read_text
 
 CloudAuth = Literal["sigv4", "google", "azure"]
 _Signer = Callable[[requests.PreparedRequest], None]
@@ -106,8 +107,8 @@ class Credentials(requests.auth.AuthBase):
     def _read_token(self, file: Path) -> str:
         try:
             # The file is empty for a moment if it is rewritten in place.
-            token = file.read_text(encoding="utf-8").strip() or self._file_token
-        except (OSError, UnicodeDecodeError):
+            token = read_text(file).strip() or self._file_token
+        except BadInput:
             raise PermanentError("prometheus", "token_file", f"{file}: cannot read the bearer token") from None
         if not token:
             raise PermanentError("prometheus", "token", f"{file}: the token file is empty")

@@ -185,11 +185,12 @@ def check_yaml_limits(text: str) -> None:
             n_values += size
             n_aliased += size
             deepest = max(deepest, len(parents) + levels)
+        mark: Any = event.start_mark
         if deepest > MAX_DEPTH:
-            raise LimitError(problem=_TOO_DEEP, problem_mark=event.start_mark)
+            raise LimitError(problem=_TOO_DEEP, problem_mark=mark)
         if n_aliased > MAX_ALIASED_VALUES:
             problem = f"aliases are recursive or expand to more than {MAX_ALIASED_VALUES:,} values"
-            raise LimitError(problem=problem, problem_mark=event.start_mark)
+            raise LimitError(problem=problem, problem_mark=mark)
 
 
 def _check_depth(document: object) -> None:

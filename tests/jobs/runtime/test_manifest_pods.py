@@ -49,7 +49,7 @@ def test_the_pods_of_a_daemonset_are_owned_by_it() -> None:
         ("kind: Pod\nmetadata: a\nspec: {}\n", "metadata"),
         ("kind: Deployment\nspec: {}\n", "spec.template"),
         ("kind: Pod\n  metadata: {\n", "line 2"),
-        ("a: &a [*a]\nkind: *b\n", "not YAML"),
+        ("a: &a [*a]\nkind: *b\n", "aliases are recursive"),
     ],
 )
 def test_invalid_manifest_gives_one_line_error_with_file_name(text: str, message: str) -> None:
