@@ -123,7 +123,7 @@ def test_no_unsupported_estimate_is_reported(colocate, tmp_path, name):
 def test_training_works_after_invalid_profiles_are_rejected(colocate, tmp_path):
     colocate("import", "activations", write_csv(tmp_path, busy("a", "b", n=300)), "--cluster", "c1")
     profiles = tmp_path / "profiles.csv"
-    profiles.write_text("function,node_type,cpu_cores\nguest/a,,nan\nguest/b,,0.5\n", encoding="utf-8")
+    profiles.write_text("function,node_type,cpu_cores\nguest/a,,inf\nguest/b,,0.5\n", encoding="utf-8")
     code, _, error = colocate("import", "profiles", str(profiles), "--cluster", "c1")
     assert (code, error.count("\n")) == (2, 1)
     assert "cpu_cores" in error
