@@ -88,7 +88,7 @@ _SPANS: Final = CallSource(
     Reporter.COLLECTOR,
     ("k8s_deployment_name", "k8s_statefulset_name", "k8s_daemonset_name", "service_name", *_SERVICE),
     1e-3,
-    'span_kind="SPAN_KIND_SERVER",status_code!="STATUS_CODE_ERROR",'
+    'span_kind="SPAN_KIND_SERVER",status_code!="STATUS_CODE_ERROR",otel_status_code!="ERROR",'
     + exclude_http("span_name", "http_status_code http_response_status_code"),
     namespace_labels=("k8s_namespace_name", "exported_namespace", "service_namespace"),
 )
@@ -128,10 +128,10 @@ CALL_SOURCES: Final = (
     CallSource(
         "hubble_http_request_duration_seconds",
         Reporter.COLLECTOR,
-        ("destination_workload",),
+        ("destination_workload", "destination_pod"),
         1.0,
         namespace_labels=("destination_namespace",),
-        caller_labels=("source_workload",),
+        caller_labels=("source_workload", "source_pod"),
         caller_namespace_labels=("source_namespace",),
     ),
     _SPANS,
@@ -151,7 +151,7 @@ CALL_SOURCES: Final = (
     ),
 )
 #: The labels in the matchers that have a dot where the name of the metric keeps its dots.
-_DOTTED_MATCHER: Final = re.compile(r'\b(span|grpc|status(?=_code!="))_(kind|name|method|code)\b')
+_DOTTED_MATCHER: Final = re.compile(r'\b(span|grpc|otel|status(?=_code!="))_(kind|name|method|code|status_code)\b')
 
 
 def select_call_sources(names: Collection[str]) -> list[CallSource]:

@@ -56,8 +56,26 @@ _OTEL_RPC = (
     'rpc_grpc_status_code=~"|0",rpc_response_status_code=~"|0|OK",error_type=""'
 )
 _KNATIVE = exclude_http("", "http_response_status_code response_code response_code_class")
+_ENVOY = "envoy_http_downstream_rq_time"
+#: Envoy's listeners for itself and for outgoing calls. Istio once named the latter after their address.
+_OTHER_LISTENERS = "(?i)(admin|agent|stats|prometheus|envoy_|eg-|[0-9]|outbound|egress|upstream).*|health|ready"
 _PATH_LABELS = "handler path route exported_endpoint uri url"
 _STATUS_LABELS = "code status status_code http_status"
+
+
+#: These proxies round each request down to whole milliseconds before they add it to the sum.
+_ROUNDED_DOWN: Final = (
+    "istio_request_duration_milliseconds",
+    "response_latency_ms",
+    "revision_app_request_latencies",
+    "envoy_cluster_upstream_rq_time",
+    _ENVOY,
+)
+
+
+def find_rounding_loss(metric: str) -> float:
+    """Return the seconds that a timer omits from an average request."""
+    return 0.0005 if metric in _ROUNDED_DOWN else 0.0
 
 
 class Tier(IntEnum):
@@ -151,9 +169,7 @@ LATENCY_FAMILIES: Final = (
         'target_port!="4191",target_addr!~".*:4191"',  # the proxy's own metrics and probes
         1e-3,
     ),
-    LatencyFamily(
-        "envoy_http_downstream_rq_time", 'envoy_http_conn_manager_prefix=~"inbound.*|public_listener"', 1e-3
-    ),
+    LatencyFamily(_ENVOY, f'envoy_http_conn_manager_prefix!~"{_OTHER_LISTENERS}"', 1e-3),
     LatencyFamily("http_server_request_duration_seconds", _OTEL_HTTP),
     LatencyFamily("http_server_duration_milliseconds", _OTEL_HTTP, 1e-3),
     LatencyFamily("rpc_server_call_duration_seconds", _OTEL_RPC),
@@ -181,8 +197,10 @@ _GENERIC_MATCHERS: Final = (
         f"{_PROBE_PATHS}|(.*[.])?{_PROBES}_?(handler|resource|servlet|controller|view)",
     ),
     _PROBE_ENDPOINTS,
+    *_exclude("span_name", f"{_PROBE_PATHS}|{_GRPC_PROBES}"),
     *_exclude(
-        f"{_STATUS_LABELS} http_code response_code http_status_code http_response_status_code outcome result",
+        f"{_STATUS_LABELS} http_code response_code http_status_code http_response_status_code otel_status_code"
+        " outcome result",
         _FAILED_OUTCOME,
     ),
     *_exclude("cmd command operation op verb method", _IDLE_OPERATIONS),
@@ -244,6 +262,7 @@ _DATA_STORE: Final = _any_word(
 #: The timers of Prometheus, VictoriaMetrics, Cortex and Mimir. Those of Thanos have a generic name.
 _METRICS_SERVER_TIMER: Final = re.compile("(prometheus|vm|vmselect|cortex)_")
 _RELAY_POD: Final = re.compile("exporter|pushgateway|collector|telegraf")
+_GATEWAY_POD: Final = re.compile(r"\b(envoy|contour|emissary|ambassador|kourier|ingress|(in|e)gressgateway)\b")
 
 #: Names with a colon belong to recording rules.
 _DISCOVERABLE: Final = re.compile(r"[a-zA-Z_][\w.-]{0,200}", re.ASCII)
@@ -390,7 +409,9 @@ def _find_stage_label(sample: Sequence[tuple[Labels, float]]) -> str:
 
 
 def times_own_requests(family: LatencyFamily, pod: str, labels: Labels) -> bool:
-    """Return False if a pod seems to time another server: it is an exporter, or the client of a data store."""
+    """Return False if a pod seems to time another server: it is an exporter, a gateway, or a data store's client."""
+    if family.metric == _ENVOY and family.tier is Tier.KNOWN:
+        return not _GATEWAY_POD.search(pod)
     words = _split_words(family.metric)
     store = _DATA_STORE.search(words)
     if family.tier is Tier.CUSTOM or (family.tier is Tier.KNOWN and not store):

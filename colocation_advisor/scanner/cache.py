@@ -37,7 +37,7 @@ from pipeline.records import Batch, LatencySource
 from pipeline.source_interfaces import MetricsSource
 
 #: Raise the first number when the meaning of cached rows changes. A cache of another version is not opened.
-CACHE_VERSION: Final = (7, migrations.latest_version())
+CACHE_VERSION: Final = (8, migrations.latest_version())
 #: Samples may arrive this late, so the next scan reads the most recent windows again.
 _LATE_SAMPLES_S: Final = 300
 #: At most this many timers are considered as candidates for workloads without a latency metric.

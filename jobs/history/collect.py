@@ -301,6 +301,9 @@ class _SourceCollection:
         for window in plan_retries(open_gaps, before, overlap, self.source.slice):
             if self._collect(window, last=False) is not None:
                 return  # the next collection starts with another gap
+        for window in self.source.list_incomplete(before) if progress else ():
+            if self._collect(window, last=False) is not None:
+                return
         if remaining := self.store.read(lambda con: gaps.read_open_gaps(con, self.key)):
             self.store.write(lambda con: gaps.drop_leading_gaps(con, self.key))
             remaining = self.store.read(lambda con: gaps.read_open_gaps(con, self.key))

@@ -49,6 +49,7 @@ class Source:
         open_collector: Returns a context manager that connects and yields the collector.
         skip_reason: Why the source is not queried, or "" if it is.
         resume_from: Takes the time up to which the source was read, and returns an earlier one if data was missed.
+        list_incomplete: Takes the start of a collection's range, and returns earlier periods that have new data.
     """
 
     name: str
@@ -57,6 +58,7 @@ class Source:
     open_collector: Callable[[], AbstractContextManager[Collector]]
     skip_reason: str = ""
     resume_from: Callable[[datetime], datetime] = lambda progress: progress
+    list_incomplete: Callable[[datetime], list[Period]] = lambda before: []
 
 
 #: All sources of ``colocate collect``. They run concurrently, and some read what others stored earlier.
@@ -78,6 +80,11 @@ _USAGE_SLICE = timedelta(hours=6)
 _ACTIVATIONS_SLICE = timedelta(hours=1)
 #: Limits what is read again while one failing namespace keeps all runs from succeeding.
 _MAX_REREAD = timedelta(days=2)
+#: OpenWhisk stores a record at its end, but lists it under its start. A longer activation is missed.
+_LONGEST_ACTIVATION = timedelta(hours=6)
+#: The most periods, and their length, that one collection reads again. Rejected records never let the counts agree.
+_MAX_INCOMPLETE = 8
+_INCOMPLETE_SLICE = timedelta(minutes=6)
 #: A log can only be read up to its end, so it is not divided into slices.
 _LOG_SLICE = timedelta(days=3650)
 
@@ -110,7 +117,10 @@ def configured_sources(settings: Settings, cluster: ClusterSettings, store: Stor
         for namespace in cluster.openwhisk.namespaces:
             pages = partial(_activations_source, cluster.openwhisk, namespace)
             resume = partial(_resume_activations, settings, cluster.name, cluster.openwhisk, namespace, store)
-            yield Source("activations", namespace.name, _ACTIVATIONS_SLICE, pages, resume_from=resume)
+            late = partial(_find_long_activations, settings, cluster.name, cluster.openwhisk, namespace, store)
+            yield Source(
+                "activations", namespace.name, _ACTIVATIONS_SLICE, pages, resume_from=resume, list_incomplete=late
+            )
     if cluster.kubernetes is not None and cluster.invoker_namespace:
         logs = partial(_invoker_log_source, cluster.kubernetes, cluster.invoker_namespace, settings.schedule.overlap)
         yield Source("invoker-logs", "", _LOG_SLICE, logs)
@@ -246,3 +256,31 @@ def _resume_activations(
         if previous.since == previous.until or client.count(previous.since, previous.until) == stored:
             return progress
     return since + overlap
+
+
+def _find_long_activations(
+    settings: Settings,
+    cluster: str,
+    api: OpenWhiskSettings,
+    namespace: OpenWhiskNamespace,
+    store: Store,
+    before: datetime,
+) -> list[Period]:
+    """Bisect the last hours for the periods in which OpenWhisk counts more records than are stored, newest first."""
+    first, _ = store.read(lambda con: queries.read_run_starts(con, cluster, "activations"))
+    since = max(before - _LONGEST_ACTIVATION, (first or before) - settings.schedule.backfill)
+    pending = [Period(since, before)] if first and since < before else []
+    incomplete: list[Period] = []
+    with suppress(SourceError), connect_openwhisk(api, namespace, attempts=1) as client:
+        while pending and len(incomplete) < _MAX_INCOMPLETE:
+            period = pending.pop()
+            count = partial(queries.count_invocations, cluster=cluster, namespace=namespace.name, period=period)
+            if client.count(period.since, period.until) <= store.read(count):
+                continue
+            length = period.until - period.since
+            if length <= _INCOMPLETE_SLICE:
+                incomplete.append(period)
+            else:
+                middle = period.since + length / 2
+                pending += [Period(period.since, middle), Period(middle, period.until)]
+    return incomplete

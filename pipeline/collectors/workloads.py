@@ -18,7 +18,7 @@ from pipeline.function_names import FUNCTION_LABELS, FunctionIndex
 from pipeline.node_timeline import ExitReport
 from pipeline.objects import EPOCH, api_structs, parse_pod
 from pipeline.objects.exit_reports import parse_exits
-from pipeline.objects.pod_resources import IndirectRequest, find_indirect_request
+from pipeline.objects.pod_resources import IndirectResources, find_indirect_resources
 from pipeline.objects.workloads import (
     LONG_RUNNING_KINDS,
     Workload,
@@ -61,7 +61,7 @@ class CurrentPod(NamedTuple):
     function: str | None = None
     resources: PodResources = PodResources()
     exits: tuple[ExitReport, ...] = ()
-    indirect_request: IndirectRequest = IndirectRequest()
+    indirect_resources: IndirectResources = IndirectResources()
     created: datetime = EPOCH
     #: A pod on the host network has none of its own.
     addresses: tuple[PodAddress, ...] = ()
@@ -336,7 +336,7 @@ def read_objects(
             function,
             _read_resources(pod),
             parse_exits(item),
-            find_indirect_request(spec),
+            find_indirect_resources(spec),
             pod.created,
             () if spec.host_network else _read_addresses(pod, details.status or _Status()),
         )

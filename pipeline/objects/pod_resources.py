@@ -18,22 +18,28 @@ _NO_RESOURCES = Resources()
 _ContainerAmounts = Callable[[str, Container], dict[str, float]]
 
 
-class IndirectRequest(NamedTuple):
-    """The cores that a pod requests other than through its regular containers.
+class IndirectResources(NamedTuple):
+    """The requests and limits that a pod has other than through its regular containers.
 
     Attributes:
-        added: What its sidecars and its overhead add to theirs.
-        minimum: The total, if another init container or the pod's own request decides it, or else 0.
+        added: The cores that its sidecars and its overhead add to theirs.
+        minimum: The total cores, if another init container or the pod's own request decides it, or else 0.
         has_resources: Whether an init container or the pod as a whole has a request or limit for CPU or memory.
+        memory_request: The total in bytes if the pod as a whole has resources, or else 0.
+        cpu_limit: The limit of the pod as a whole, or 0. kube-state-metrics has no series for it.
+        memory_limit: The same in bytes.
     """
 
     added: float = 0.0
     minimum: float = 0.0
     has_resources: bool = False
+    memory_request: float = 0.0
+    cpu_limit: float = 0.0
+    memory_limit: float = 0.0
 
 
-def find_indirect_request(spec: PodSpec) -> IndirectRequest:
-    """Split off the CPU request that the regular containers omit. Raises `BadInput` like `total_requests`."""
+def find_indirect_resources(spec: PodSpec) -> IndirectResources:
+    """Split off what the regular containers omit. Raises `BadInput` like `total_requests`."""
 
     def count_cores(part: PodSpec) -> float:
         return total_requests(part, PodStatus()).get("cpu", 0.0)
@@ -42,7 +48,14 @@ def find_indirect_request(spec: PodSpec) -> IndirectRequest:
     added = count_cores(PodSpec(containers=sidecars, overhead=spec.overhead))
     running = added + count_cores(PodSpec(containers=spec.containers))
     total = count_cores(spec)
-    return IndirectRequest(added, 0.0 if math.isclose(total, running) else total, _has_resources(spec))
+    minimum = 0.0 if math.isclose(total, running) else total
+    if spec.resources is None:
+        return IndirectResources(added, minimum, _has_resources(spec))
+    memory = total_requests(spec, PodStatus()).get("memory", 0.0)
+    limits = _parse("spec.resources.limits", spec.resources.limits)
+    return IndirectResources(
+        added, minimum, _has_resources(spec), memory, limits.get("cpu", 0.0), limits.get("memory", 0.0)
+    )
 
 
 def _has_resources(spec: PodSpec) -> bool:

@@ -52,6 +52,25 @@ def test_stale_lists_lose_no_record(lag, tmp_path):
     assert rows == 240
 
 
+def test_long_activations_are_collected_after_their_end(tmp_path):
+    start = datetime(2026, 1, 5, tzinfo=UTC)
+    api = ActivationsApi([], {"guest": "a:b"})
+    with serve_with_login(api.respond) as url:
+        cluster = {"name": "c", "openwhisk": {"url": url, "namespaces": [{"name": "guest", "key": "a:b"}]}}
+        values = {"store": {"path": tmp_path / "s.duckdb"}, "schedule": {"backfill": "1h"}, "clusters": [cluster]}
+        settings = Settings.model_validate(values)
+        rows = []
+        for minutes in range(0, 180, 20):
+            if minutes in (60, 160):  # Both began with the first collection.
+                began = int(start.timestamp()) * 1000
+                api.add(
+                    [activation(minutes, began) | {"end": began + 60_000 * minutes, "duration": 60_000 * minutes}]
+                )
+            now = start + timedelta(minutes=minutes)
+            rows.append(collect.run(settings, now=lambda now=now: now)[0].rows)
+    assert rows == [0, 0, 0, 1, 0, 0, 0, 0, 1]
+
+
 @needs_prometheus
 @pytest.mark.prometheus
 def test_pods_between_two_collections_come_from_prometheus(own_inputs, tmp_path):

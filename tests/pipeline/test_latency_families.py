@@ -149,7 +149,17 @@ def test_proxies_count_only_for_the_serving_pod() -> None:
     assert hubble is not None
     assert hubble.pod_labels == ("destination_namespace", "destination_pod")
     assert envoy is not None
-    assert "inbound" in envoy.matchers
+    excluded = re.compile(envoy.matchers.split('"')[1])
+    prefixes = (
+        "admin",
+        "outbound_0.0.0.0_80",
+        "egress_http",
+        "inbound_0.0.0.0_80",
+        "public_listener",
+        "ingress_http",
+    )
+    assert [prefix for prefix in prefixes if not excluded.fullmatch(prefix)] == list(prefixes[3:])
+    assert [pod for pod in ("envoy-x7k2p", "web-0") if times_own_requests(envoy, pod, {})] == ["web-0"]
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,7 @@ _AMOUNTS: Final = {
     PodSeries.ACTIVE_FILES: "container_memory_total_active_file_bytes",
 }
 _PRESSURES: Final = {PodSeries.CPU_WAIT: "cpu", PodSeries.IO_WAIT: "io", PodSeries.MEMORY_WAIT: "memory"}
-_PROBES: Final = {PodSeries.FAILED_LIVENESS: "Liveness", PodSeries.FAILED_READINESS: "Readiness"}
+_PROBES: Final = {PodSeries.FAILED_LIVENESS: "liveness", PodSeries.FAILED_READINESS: "readiness"}
 #: The parts of a disk's work: the metric of a pod, that of the node, and their weight in bytes.
 _DISK_WORK: Final = (
     (metrics.DISK[0], "node_disk_read_bytes_total", 1),
@@ -297,7 +297,8 @@ class _KubeletReader:
         devices = defaultdict[str, _ByPod](dict)
         for labels, values in cluster.read_steps("{0}", resource.node_usage, grid=self._grid):
             if (pod := pod_from_cluster_labels(labels)) and pod in on_node:
-                devices[labels.get(resource.device_label, "")][pod] = values
+                device = labels.get(resource.device_label) or labels.get(resource.device_label.lower(), "")
+                devices[device][pod] = values
         usage: _ByPod = {}
         for of_device in devices.values():
             for pod, values in of_device.items():
@@ -345,7 +346,8 @@ class _KubeletReader:
         failures = [series for of_container in containers.values() for series in of_container]
         measured: dict[PodKey, _ByPod] = {}
         for name, probe in _PROBES.items():
-            rates = self._combine(metric, [each for each in failures if each.labels.get("probe_type") == probe])
+            of_probe = [each for each in failures if each.labels.get("probe_type", "").lower() == probe]
+            rates = self._combine(metric, of_probe)
             measured[name] = {pod: np.nan_to_num(rates.get(pod, np.zeros(len(self._grid)))) for pod in pods}
         return measured
 

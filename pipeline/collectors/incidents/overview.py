@@ -151,14 +151,16 @@ def read_overview(cluster: ClusterSeries) -> ClusterOverview:
 def _read_counts(cluster: ClusterSeries, resource: CountedResource, coarse: Grid) -> dict[str, dict[NodeKey, Floats]]:
     """Return the usage and the limit of each node that reports both. Of several devices, the fullest counts."""
     grid = cluster.grid
-    labels = ", ".join(filter(None, ("{by}", resource.node_label)))
+    # dcgm-exporter has renamed Hostname to hostname.
+    node_labels = sorted({resource.node_label, resource.node_label.lower()} - {""})
+    labels = ", ".join(("{by}", *node_labels))
 
     def read(metric: str, aggregation: str, steps: Grid) -> dict[str, Floats]:
         result = cluster.read_steps(f"{aggregation} by ({labels}) ({{0}})", metric, grid=steps)
         combine = np.fmax if aggregation == "max" else np.fmin
         by_node: dict[str, Floats] = {}
         for series_labels, values in result:
-            node = cluster.find_node(series_labels) or series_labels.get(resource.node_label, "")
+            node = cluster.find_node(series_labels) or next(filter(None, map(series_labels.get, node_labels)), "")
             if node in cluster.locations:
                 by_node[node] = combine(by_node.get(node, values), values)
         return by_node

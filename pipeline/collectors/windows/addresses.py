@@ -6,7 +6,7 @@ An address that leads to no single workload is a *backend*, which is known only 
 import ipaddress
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from pipeline.collectors.workloads import ClusterObjects, PodName
@@ -22,12 +22,15 @@ _HOST_AND_PORT: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|(\w[\w.-]{0,252}))(?::
 _NO_HOSTS: Final = ("unknown", "none", "passthroughcluster", "blackholecluster", "localhost")
 
 #: How proxies name an *upstream*, to which they forward requests. The first match counts. A name with a ``rule`` is
-#: that of a route, and the others are those of a Service with its port.
+#: that of a route, one with an ``index`` is that of a Service, and the others are those of a Service with its port.
 _UPSTREAMS: Final = tuple(
     re.compile(pattern, re.ASCII)
     for pattern in (
         r"(?P<name>[a-z0-9-]{3,127})-(?P<rule>[0-9a-f]{20})@kubernetescrd",  # Traefik's IngressRoute
+        # Traefik's Gateway API provider, since 3.7.6
+        r"(?:http|grpc)route-[a-z0-9.-]*-[0-9a-f]{20}-svc-(?P<name>[a-z0-9-]{3,127})-(?P<index>\d+)@kubernetesgateway",
         r"(?P<name>[a-z0-9-]{5,191})@kubernetes(?:crd|gateway)?",  # Traefik
+        r"(?P<name>[a-z0-9.-]{7,255})@kubernetes(?P<ingress>ingressnginx)",  # Traefik in place of ingress-nginx
         r"(?:http|grpc)route/(?P<name>[a-z0-9-]+/[a-z0-9-]+)/rule/(?P<rule>\d+)",  # Envoy Gateway
         r"(?P<name>[a-z0-9-]+_[a-z0-9-]+)_\d+",  # Contour
     )
@@ -35,31 +38,45 @@ _UPSTREAMS: Final = tuple(
 
 
 class Upstream(NamedTuple):
-    """A namespace and a Service in a proxy's spelling. With a `rule`, it is a route instead of a Service."""
+    """A namespace and a Service in a proxy's spelling.
+
+    Attributes:
+        name: Both, and usually the port.
+        rule: If set, the name is that of a route instead of a Service.
+        has_port: Whether the name can end with a port.
+        has_ingress: Whether the name of an Ingress follows the namespace.
+    """
 
     name: str
     rule: str = ""
+    has_port: bool = True
+    has_ingress: bool = False
 
 
 def parse_upstream(text: str) -> Upstream | None:
     """Read the name that Traefik or Envoy gives to an upstream. Return None if it is not one of Kubernetes."""
     for pattern in _UPSTREAMS:
         if parts := pattern.fullmatch(text):
-            return Upstream(**parts.groupdict())
+            groups = parts.groupdict()
+            has_port = groups.keys().isdisjoint({"rule", "index"})
+            return Upstream(groups["name"], groups.get("rule", ""), has_port, has_ingress="ingress" in groups)
     return None
 
 
-def _split_upstream(upstream: Upstream) -> Iterator[tuple[str, str, str]]:
+def _split_upstream(upstream: Upstream, namespaces: Container[str]) -> Iterator[tuple[str, str, str]]:
     """Yield each namespace, name and port that an upstream can mean. Traefik joins them with hyphens."""
     namespace, *name = re.split("[/_]", upstream.name)
     if name:
         yield namespace, name[0], ""
         return
     words = upstream.name.split("-")
-    ends = [len(words)] if upstream.rule else range(2, len(words))
-    for end in ends:
-        for start in range(1, end):
-            yield "-".join(words[:start]), "-".join(words[start:end]), "-".join(words[end:])
+    for length in range(1, len(words)):
+        namespace = "-".join(words[:length])
+        if namespace not in namespaces:
+            continue
+        for start in range(length + 1, len(words)) if upstream.has_ingress else [length]:
+            for end in range(start + 1, len(words)) if upstream.has_port else [len(words)]:
+                yield namespace, "-".join(words[start:end]), "-".join(words[end:])
 
 
 def parse_host(address: str) -> str:
@@ -124,6 +141,7 @@ class AddressBook:
             self._by_name[workload.namespace, workload.name].append(workload)
             self._namespaces_of[workload.name].add(workload.namespace)
         self.namespaces = {namespace for namespace, _ in self._by_name}
+        self._service_namespaces = self.namespaces | {namespace for namespace, _ in self._services}
 
     def find_workload(self, namespace: str, name: str) -> str | None:
         """Return the only workload that a mesh can mean by a name."""
@@ -132,11 +150,12 @@ class AddressBook:
         return workloads[0].key if len(workloads) == 1 else None
 
     def find_by_name(self, namespace: str, name: str) -> str | None:
-        """Return the workload or else the Service's workload with a name. Without a namespace, it must be unique."""
+        """Return the workload that has a name, or a Service or pod of it. Without a namespace, it must be unique."""
         if not namespace:
             namespaces = self._namespaces_of.get(name, set())
             return self.find_workload(min(namespaces), name) if len(namespaces) == 1 else None
-        return self.find_workload(namespace, name) or self.find_server(namespace, name)
+        named = self.find_workload(namespace, name) or self.find_server(namespace, name)
+        return named or self._pods.get((namespace, name))
 
     def find_server(self, namespace: str, service: str) -> str | None:
         """Return the only workload behind a Service."""
@@ -147,9 +166,12 @@ class AddressBook:
         """Return the namespace and name of the only Service that fits. A route leads to the Service of its name."""
         matches = [
             (namespace, name)
-            for namespace, name, port in _split_upstream(upstream)
+            for namespace, name, port in _split_upstream(upstream, self._service_namespaces)
             if self._has_service(namespace, name, port)
         ]
+        if upstream.has_ingress and len(matches) > 1:
+            # Charts name both alike, so ``shop-my-cart-my-cart-80`` leads to ``my-cart`` and not to ``cart``.
+            matches = [each for each in matches if upstream.name.startswith("{0}-{1}-{1}-".format(*each))]
         return matches[0] if len(matches) == 1 else None
 
     def _has_service(self, namespace: str, name: str, port: str) -> bool:

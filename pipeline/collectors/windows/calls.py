@@ -44,6 +44,7 @@ from pipeline.collectors.windows.survey import (
     skip_if_refused,
 )
 from pipeline.collectors.workloads import ClusterObjects, PodName
+from pipeline.latency_families import find_rounding_loss
 from pipeline.objects.workloads import is_valid_name
 from pipeline.promql import Counter, join_labels, join_matchers, match_any, quote_label, quote_string
 from pipeline.records import Labels
@@ -278,6 +279,7 @@ class CallReader:
                 if metric.unit_s is not None and key in times[0]:
                     seconds = np.where(calls == 0, 0.0, times[0][key] * grid.seconds * metric.unit_s)
                     is_observed &= np.isfinite(seconds)
+                    seconds[is_observed] += calls[is_observed] * find_rounding_loss(metric.metric)
                 series[key] = np.where(is_observed, [calls, seconds], np.nan)
         return series
 

@@ -30,7 +30,13 @@ from pipeline.collectors.windows.survey import (
     skip_if_refused,
 )
 from pipeline.collectors.workloads import PodName
-from pipeline.latency_families import Tier, describe_unit_problem, include_failures, times_own_requests
+from pipeline.latency_families import (
+    Tier,
+    describe_unit_problem,
+    find_rounding_loss,
+    include_failures,
+    times_own_requests,
+)
 from pipeline.promql import Counter, build_selector, join_labels, join_matchers, match_any
 from pipeline.records import Labels, LatencySource
 from pipeline.source_interfaces import MetricsSource
@@ -45,6 +51,8 @@ TARGET_LABELS: Final = ("job", "instance", "service", "container", "prometheus")
 _MIN_REQUEST_SHARE: Final = 0.2
 #: In that comparison, the events of a doubtful metric get this weight, because one request can cause many.
 _POSSIBLE_WEIGHT: Final = 0.1
+#: Below this mean, whole milliseconds distort a slowdown, although the average loss from rounding is added.
+_MIN_ROUNDED_LATENCY_S: Final = 0.002
 #: A histogram must have counted this many requests before the threshold for slow ones is chosen.
 _MIN_THRESHOLD_REQUESTS: Final = 100
 #: Limits the length of a matcher that lists pods or namespaces.
@@ -222,6 +230,7 @@ class LatencyReader:
             missing = ~(np.isfinite(requests) & np.isfinite(latency))
             latency[requests == 0] = 0.0
             requests[missing] = latency[missing] = np.nan
+            latency += requests * find_rounding_loss(family.metric)
             if missing.all():
                 continue
             labels = {label.replace(".", "_"): value for label, value in key}
@@ -295,7 +304,7 @@ class LatencyReader:
             histograms = defaultdict[LabelKey, dict[str, float]](dict)
             for series in self._source.instant(promql, at):
                 key = tuple(sorted(label for label in series.labels.items() if label[0] != "le"))
-                histograms[key][series.labels.get("le", "")] = float(series.values[-1])
+                histograms[key][series.labels.get("le", "").replace("+inf", "+Inf")] = float(series.values[-1])
             for name, scrapes in new.items():
                 of_pods = (histograms[key] for scrape in scrapes for key in scrape.keys)
                 busiest = max(of_pods, key=lambda buckets: buckets.get("+Inf", 0.0))
@@ -356,5 +365,19 @@ def _choose_scrapes(scrapes: Sequence[_Scrape], previous: LatencySource | None) 
         by_pod[family.name][scrape.pod] = max(count, by_pod[family.name].get(scrape.pod, 0.0))
     requests = {name: sum(pods.values()) for name, pods in by_pod.items()}
     enough = [name for name, count in requests.items() if count >= _MIN_REQUEST_SHARE * max(requests.values())]
-    metric = previous.metric if previous and previous.metric in enough else enough[0]
-    return [scrape for scrape in scrapes if scrape.signal.family.name == metric]
+    by_metric = {name: [scrape for scrape in scrapes if scrape.signal.family.name == name] for name in enough}
+    if previous and previous.metric in by_metric:
+        return by_metric[previous.metric]
+    preferred, *others = by_metric.values()
+    if _is_too_coarse(preferred):
+        precise = (each for each in others if each[0].signal.family.tier < Tier.POSSIBLE and not _is_too_coarse(each))
+        return next(precise, preferred)
+    return preferred
+
+
+def _is_too_coarse(scrapes: Sequence[_Scrape]) -> bool:
+    """Return whether the scrapes of one metric count whole milliseconds of requests that take about one."""
+    if not find_rounding_loss(scrapes[0].signal.family.metric):
+        return False
+    requests = sum(float(np.nansum(scrape.columns["requests"])) for scrape in scrapes)
+    return sum(scrape.total_s for scrape in scrapes) < _MIN_ROUNDED_LATENCY_S * requests

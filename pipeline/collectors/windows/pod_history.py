@@ -30,8 +30,9 @@ from pipeline.collectors.windows.survey import (
 from pipeline.collectors.workloads import ClusterObjects, CurrentPod, PodName
 from pipeline.function_names import FunctionIndex, guess_function, name_unidentified
 from pipeline.node_timeline import ExitReport
-from pipeline.objects.pod_resources import IndirectRequest
+from pipeline.objects.pod_resources import IndirectResources
 from pipeline.objects.workloads import (
+    KINDS,
     Workload,
     guess_workload,
     identify_workload,
@@ -65,7 +66,8 @@ _PODS_PER_QUERY: Final = 30
 _KINDS: Final = {
     kind.lower(): kind for kind in ("Deployment", "StatefulSet", "DaemonSet", "ReplicaSet", "Job", "CronJob")
 } | {"barepod": "", "staticpod": "Node"}
-
+#: Azure's managed Prometheus can return the value of a label in lower case.
+_OWNER_KINDS: Final = KINDS | {"node": "Node"}
 
 #: The metadata of a short-lived pod may be scraped this many seconds before or after its usage.
 MARGIN_S: Final = 300
@@ -436,7 +438,7 @@ class PodHistory:
         request, limit = self._read_cpu_settings(pod)
         if np.isnan(request).all():
             return self.find_in_api(pod, "cpu_request"), self.find_in_api(pod, "cpu_limit")
-        return request, limit
+        return request, np.fmin(limit, self._find_indirect_resources(pod).cpu_limit or math.nan)
 
     def find_in_api(
         self, pod: PodName, setting: Literal["cpu_request", "cpu_limit", "memory_request", "memory_limit"]
@@ -459,8 +461,8 @@ class PodHistory:
             request, limit = self._add_containers(
                 requests.get(pod, {}), limits, 0.0 if pod in self._nodes else math.nan
             )
-            indirect = self._find_indirect_request(pod)
-            sidecars = self._sidecars.get(pod, set()) & requests.get(pod, {}).keys()
+            indirect = self._find_indirect_resources(pod)
+            sidecars = self.sidecars.get(pod, set()) & requests.get(pod, {}).keys()
             counted = np.nansum([requests[pod][name] for name in sidecars], axis=0)
             request = np.maximum(request + np.maximum(indirect.added - counted, 0.0), indirect.minimum)
             if not request.all():
@@ -485,25 +487,25 @@ class PodHistory:
             containers = self.read_settings(metric, f'resource="{resource}"').get(pod, {})
             return np.asarray(np.isfinite(list(containers.values())).any(axis=0))
 
-        is_burstable = has(LIMITS, "cpu") | has(LIMITS, "memory") | self._find_indirect_request(pod).has_resources
+        is_burstable = has(LIMITS, "cpu") | has(LIMITS, "memory") | self._find_indirect_resources(pod).has_resources
         return is_burstable & ~has(REQUESTS, "memory")
 
-    def _find_indirect_request(self, pod: PodName) -> IndirectRequest:
+    def _find_indirect_resources(self, pod: PodName) -> IndirectResources:
         """A deleted pod gets that of its successors, or else every rollout would look like a new request."""
         if current := self._known.objects.pods.get(pod):
-            return current.indirect_request
-        return self._indirect_requests.get(self._owned.get(pod), IndirectRequest())
+            return current.indirect_resources
+        return self._indirect_resources.get(self._owned.get(pod), IndirectResources())
 
     @cached_property
-    def _indirect_requests(self) -> dict[Workload | None, IndirectRequest]:
+    def _indirect_resources(self) -> dict[Workload | None, IndirectResources]:
         """The largest of each workload, so that a further pod cannot hide the weight of the others."""
 
-        def rank(pod: CurrentPod) -> tuple[float, bool]:
-            request = pod.indirect_request
-            return max(request.added, request.minimum), request.has_resources
+        def rank(pod: CurrentPod) -> tuple[float, bool, float]:
+            request = pod.indirect_resources
+            return max(request.added, request.minimum), request.has_resources, request.memory_request
 
         ascending = sorted(self._known.objects.pods.values(), key=rank)
-        return {pod.workload: pod.indirect_request for pod in ascending}
+        return {pod.workload: pod.indirect_resources for pod in ascending}
 
     @cached_property
     def _pod_shares(self) -> ContainerSettings:
@@ -522,7 +524,9 @@ class PodHistory:
         if pod in memory or pod in cpu or (is_listed and REQUESTS in self._survey.series):
             limits = self.read_settings(LIMITS, 'resource="memory"').get(pod, {})
             without_request = {container: 0 * cores for container, cores in cpu.get(pod, {}).items()}
-            return self._add_containers(without_request | memory.get(pod, {}), limits, 0.0)
+            request, limit = self._add_containers(without_request | memory.get(pod, {}), limits, 0.0)
+            indirect = self._find_indirect_resources(pod)
+            return np.maximum(request, indirect.memory_request), np.fmin(limit, indirect.memory_limit or math.nan)
         return self.find_in_api(pod, "memory_request"), self.find_in_api(pod, "memory_limit")
 
     def list_exit_reports(self, pod: PodName) -> set[ExitReport]:
@@ -549,15 +553,15 @@ class PodHistory:
         """Return a request or limit of the containers that have one, including the native sidecars."""
         if (metric, matchers) not in self._settings:
             settings = self._query_settings(metric, matchers)
-            if metric in _INIT_SETTINGS and self._sidecars:
+            if metric in _INIT_SETTINGS and self.sidecars:
                 for pod, containers in self._query_settings(_INIT_SETTINGS[metric], matchers).items():
-                    for name in sorted(containers.keys() & self._sidecars.get(pod, ())):
+                    for name in sorted(containers.keys() & self.sidecars.get(pod, ())):
                         settings.setdefault(pod, {})[name] = containers[name]
             self._settings[metric, matchers] = settings
         return self._settings[metric, matchers]
 
     @cached_property
-    def _sidecars(self) -> dict[PodName, set[str]]:
+    def sidecars(self) -> dict[PodName, set[str]]:
         """The names of each pod's native sidecars."""
         sidecars = defaultdict[PodName, set[str]](set)
         by = ("container", "exported_container")
@@ -747,6 +751,7 @@ class PodHistory:
 def _owner(labels: Labels) -> tuple[str, str]:
     """Return the owner's kind and name. Older versions of kube-state-metrics write ``<none>`` for no owner."""
     kind = labels.get("owner_kind", "")
+    kind = _OWNER_KINDS.get(kind, kind)
     name = labels.get("owner_name", "")
     return (kind, name) if is_valid_name(kind.lower()) and is_valid_name(name) else ("", "")
 

@@ -25,6 +25,7 @@ from pipeline.collectors.windows.cluster_selection import (
 from pipeline.collectors.windows.counters import MIN_SERVER_WINDOW_S, Floats, Grid, to_datetime, uses_raw_samples
 from pipeline.collectors.windows.provenance import ScrapeTargets
 from pipeline.collectors.workloads import ClusterObjects
+from pipeline.counted_resources import GPU_MEMORY
 from pipeline.errors import SourceError
 from pipeline.inventory import EXPORTERS, Exporter, SeenMetrics, Span, join_spans
 from pipeline.latency_families import (
@@ -678,9 +679,10 @@ def query_by_name(
     for start in range(0, len(names), _NAMES_PER_QUERY):
         chunk = names[start : start + _NAMES_PER_QUERY]
         if (rows := query(build_selector("", match_any("__name__", chunk), match), ("__name__", *by))) is not None:
-            yield from (
-                (labels["__name__"], labels, value) for labels, value in rows if labels.get("__name__") in chunk
-            )
+            spellings = {name.lower(): name for name in chunk} | {name: name for name in chunk}
+            for labels, value in rows:
+                if name := spellings.get(labels.get("__name__", "")):
+                    yield name, labels, value
             continue
         for name in chunk:
             rows = query(build_selector(name, match), by)
@@ -692,10 +694,14 @@ def _list_names(
 ) -> set[str]:
     """Return the names of the server's series, or all names that are known if it does not list them."""
     try:
-        return set(source.list_metric_names(to_datetime(since), to_datetime(until)))
+        names = set(source.list_metric_names(to_datetime(since), to_datetime(until)))
     except SourceError as error:
         if error.reason not in (*_REFUSALS, "too_large", "status_403"):
             raise
+    else:  # Azure's managed Prometheus can list a name in lower case, and ignores the case of a query.
+        return names | {
+            name for name in (*EXPORTERS, GPU_MEMORY.node_usage, GPU_MEMORY.node_free) if name.lower() in names
+        }
     notes.add(_UNLISTED_NOTE)
     metrics = [family.metric for family in (*options.families, *LATENCY_FAMILIES) if family.metric]
     parts = ("", "_count", "_sum", "_bucket")

@@ -117,3 +117,20 @@ def test_an_upgrade_puts_kinds_in_lower_case_but_not_packages(store, monkeypatch
         ("shop/deployment/Search",),
         ('{"workload":"shop/deployment/Search"}',),
     ]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("real_store_creation")
+def test_an_upgrade_adds_what_a_mesh_lost_by_rounding(store, monkeypatch):
+    scripts = migrations.load_scripts()
+    [number] = [number for number, script in scripts if "0.0005 * requests" in script]
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            migrations, "load_scripts", lambda folder="": tuple(each for each in scripts if each[0] < number)
+        )
+        for name, metric in (("a", "response_latency_ms"), ("b", "http_request_duration_seconds")):
+            workload = {"workload": f"shop/deployment/{name}"}
+            parts = {"namespace": "shop", "kind": "Deployment", "name": name}
+            put(store, "workloads", {**workload, **parts, "latency_source": metric, "at": NOON})
+            put(store, "windows", window(0, **workload, pod=f"shop/{name}", requests=1000.0, latency_sum_s=1.0))
+    assert select(Store(store.path), "SELECT latency_sum_s FROM windows ORDER BY pod") == [(1.5,), (1.0,)]

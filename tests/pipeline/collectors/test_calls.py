@@ -146,8 +146,8 @@ def _write_history(history: MetricHistory) -> None:
         add_timer("istio_request_duration_milliseconds", 4, 45, **web, **istio("shop/web", "shop/db", "source"))
     add_timer("istio_request_duration_milliseconds", 8, 40, **database, **istio("shop/web", "shop/db", "destination"))
 
-    meshed = add_pod("shop", "meshed-0")
-    for target, reporter, milliseconds in ((meshed, "source", 30), (ledger, "destination", 900)):
+    meshed = add_pod("shop", "meshed-0")  # A proxy rounds down, and so loses 0.5 ms on average.
+    for target, reporter, milliseconds in ((meshed, "source", 29.5), (ledger, "destination", 900)):
         labels = istio("shop/meshed", "bank/ledger", reporter) | {"destination_service": "books.bank.svc"}
         add_timer("istio_request_duration_milliseconds", 2, milliseconds, **target, **labels)
     add_timer(HTTP, 2, 0.035, **meshed, server_address="books.bank")
@@ -155,7 +155,7 @@ def _write_history(history: MetricHistory) -> None:
     history.add("istio_tcp_connections_opened_total", linear_counter(0.5), **meshed, **to_database)
 
     linked = add_pod("shop", "linked-0") | {"direction": "outbound"}
-    add_timer("response_latency_ms", 3, 20, **linked, dst_namespace="shop", dst_statefulset="db", dst_service="db")
+    add_timer("response_latency_ms", 3, 19.5, **linked, dst_namespace="shop", dst_statefulset="db", dst_service="db")
     to_ledger = {"peer": "dst", "dst_namespace": "bank", "dst_statefulset": "ledger"}
     history.add("tcp_open_total", linear_counter(1), **linked, **to_ledger)
     identity = "default.shop.serviceaccount.identity.linkerd.cluster.local"

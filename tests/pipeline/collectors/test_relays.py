@@ -57,6 +57,14 @@ def _list_services(*names: str) -> ClusterObjects:
         ("web-shop-cart-http-web@kubernetes", "web-shop/cart"),
         ("web-shop-cart-v2-80@kubernetes", "web-shop/cart-v2"),
         ("web-shop-cart-v2-http-80@kubernetesgateway", "web-shop/cart-v2"),
+        (
+            f"httproute-shop-www-gw-a-b-ep-web-0-{'ab' * 10}-svc-web-shop-cart-v2-0@kubernetesgateway",
+            "web-shop/cart-v2",
+        ),
+        (f"grpcroute-shop-www-gw-a-b-ep-web-0-{'ab' * 10}-svc-web-shop-cart-v1-0@kubernetesgateway", None),
+        ("web-shop-my-site-cart-http-web@kubernetesingressnginx", "web-shop/cart"),
+        ("web-shop-my-cart-my-cart-80@kubernetesingressnginx", "web-shop/my-cart"),
+        ("web-shop-cart-80@kubernetesingressnginx", None),
         ("web-shop_cart-v2_80", "web-shop/cart-v2"),
         ("grpcroute/web-shop/cart/rule/0", "web-shop/cart"),
         ("web-shop-cart-v1-80@kubernetes", None),  # deleted
@@ -67,7 +75,7 @@ def _list_services(*names: str) -> ClusterObjects:
     ids=lambda value: str(value)[:50],
 )
 def test_finds_the_only_service_that_an_upstream_can_mean(name: str, service: str | None) -> None:
-    objects = _list_services("web-shop/cart", "web-shop/cart-v2", "web-shop/pay", "web/shop-pay")
+    objects = _list_services("web-shop/cart", "web-shop/cart-v2", "web-shop/my-cart", "web-shop/pay", "web/shop-pay")
     upstream = parse_upstream(name)
     found = upstream and AddressBook([], {}, objects).find_service(upstream)
     assert (found and "/".join(found)) == service
@@ -127,9 +135,9 @@ def _add_ingresses(cluster: _Cluster) -> None:
         "httproute/shop/unmeasured/rule/0",
         "httproute/shop/unmeasured/rule/1",
     ):
-        cluster.add_timer(ENVOY, 4, 30, envoy, envoy_cluster_name=name)
+        cluster.add_timer(ENVOY, 4, 29.5, envoy, envoy_cluster_name=name)
     contour = cluster.add_pod("projectcontour/contour")
-    cluster.add_timer(ENVOY, 5, 30, contour, envoy_cluster_name="shop_routed_80")
+    cluster.add_timer(ENVOY, 5, 29.5, contour, envoy_cluster_name="shop_routed_80")
     for number in range(10_000):  # These routes take more time, but lead nowhere.
         for part, rate in (("count", 1), ("sum", 9000)):
             samples = [(270, 0), (300, 30 * rate)]
@@ -148,12 +156,15 @@ def _add_observers(cluster: _Cluster) -> None:
     for reporter in ("client", "server"):
         ends = name_ends("ingress-nginx/nginx", "shop/front", "_namespace")
         cluster.add_timer(HUBBLE, 70, 0.045, cilium, **ends, reporter=reporter)
+    by_pods = {"source_namespace": "shop", "source_pod": "routed-0", "destination_namespace": "shop"}
+    cluster.add_timer(HUBBLE, 9, 0.015, cilium, **by_pods, destination_pod="hubbled-0", reporter="client")
     for replica in range(2):
         alloy = cluster.add_pod("monitoring/alloy", replica)
         front = {"service_name": "front", "job": "shop/front"}
         cluster.add_timer(SPANS, 50, 40, alloy, **front, span_kind=SERVER, span_name="GET /")
         cluster.add_timer(SPANS, 9, 1, alloy, **front, span_kind=SERVER, span_name="GET /healthz")
         cluster.add_timer(SPANS, 9, 1, alloy, **front, span_kind=SERVER, status_code="STATUS_CODE_ERROR")
+        cluster.add_timer(SPANS, 9, 1, alloy, **front, span_kind=SERVER, otel_status_code="ERROR")
         cluster.add_timer(SPANS, 9, 1, alloy, **front, span_kind="SPAN_KIND_CLIENT")
     cluster.add_timer(SPANS, 9, 1, alloy, service_name="twin", span_kind=SERVER)
     pod = {"k8s_namespace_name": "shop", "k8s_pod_name": "named-0"}
@@ -166,17 +177,17 @@ def _add_observers(cluster: _Cluster) -> None:
 
     waypoint = cluster.add_pod("bank/waypoint")
     ends = name_ends("shop/front", "bank/ledger", "_workload_namespace")
-    cluster.add_timer(ISTIO, 3, 60, waypoint, **ends, reporter="waypoint")
+    cluster.add_timer(ISTIO, 3, 59.5, waypoint, **ends, reporter="waypoint")
     gateway = cluster.add_pod("istio-ingress/gateway")
     ends = name_ends("istio-ingress/gateway", "bank/portal", "_workload_namespace")
-    cluster.add_timer(ISTIO, 4, 70, gateway, **ends, reporter="source")
+    cluster.add_timer(ISTIO, 4, 69.5, gateway, **ends, reporter="source")
 
 
 BEHIND_TRAEFIK = {"cart": 20, "cart-v2": 20, "check-out": 20, "search": 20, "blue": 10, "green": 10}
 SERVICES = (
     *(f"web-shop/{name}" for name in BEHIND_TRAEFIK),
     *(f"shop/{name}" for name in ("front", "honoured", "routed", "unmeasured", "named", "traced", "stock", "twin")),
-    *("bank/ledger", "bank/portal", "bank/twin", "evil/site"),
+    *("shop/hubbled", "bank/ledger", "bank/portal", "bank/twin", "evil/site"),
 )
 #: The requests per second and their milliseconds, by caller and callee.
 EXPECTED = {
@@ -187,6 +198,7 @@ EXPECTED = {
     ("proxy", "site"): (2, 50),
     ("envoy", "routed"): (4, 30),
     ("contour", "routed"): (5, 30),
+    ("routed", "hubbled"): (9, 15),
     ("", "named"): (8, 20),
     ("", "traced"): (6, 20),
     ("front", "stock"): (7, 10),

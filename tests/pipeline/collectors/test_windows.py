@@ -202,7 +202,9 @@ class TestRealPrometheus:
                 name if name == "mailer" else metric
             )
             assert pod["requests"].median() == pytest.approx(4 * parts[0].grid.seconds, rel=1e-3), name
-            assert pod["latency_sum_s"].sum() / pod["requests"].sum() == pytest.approx(0.05, rel=1e-3), name
+            # A proxy that rounds down has lost 0.5 ms on average.
+            mean_s = 0.0505 if metric.startswith(("istio_", "response_latency_", "revision_")) else 0.05
+            assert pod["latency_sum_s"].sum() / pod["requests"].sum() == pytest.approx(mean_s, rel=1e-3), name
         assert parts[0].unmatched_families == {"http_server_duration_milliseconds"}
 
     def test_reads_owners_and_calls(self, parts: list[CollectedWindows]) -> None:
