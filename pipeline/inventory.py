@@ -89,6 +89,10 @@ METRICS: Final[Mapping[Exporter, tuple[str, ...]]] = {
         "kube_pod_init_container_info",
         "kube_pod_init_container_resource_limits",
         "kube_pod_init_container_resource_requests",
+        "kube_pod_init_container_status_last_terminated_exitcode",
+        "kube_pod_init_container_status_last_terminated_reason",
+        "kube_pod_init_container_status_last_terminated_timestamp",
+        "kube_pod_init_container_status_restarts_total",
         "kube_pod_owner",
         "kube_pod_status_reason",
         "kube_replicaset_owner",
@@ -111,6 +115,12 @@ METRICS: Final[Mapping[Exporter, tuple[str, ...]]] = {
     ),
 }
 EXPORTERS: Final = {metric: exporter for exporter, metrics in METRICS.items() for metric in metrics}
+
+#: Both tenants and monitoring stacks often end up in this namespace.
+DEFAULT_NAMESPACE: Final = "default"
+#: How to trust a namespace, which replaces ``{}``, in a scan and in the settings.
+TRUST_OPTION: Final = "add --monitoring-namespace {}"
+TRUST_SETTING: Final = "add {} to prometheus.monitoring_namespaces"
 
 PRESSURE_ADVICE: Final = "Pressure needs Kubernetes 1.34, cgroup v2 and a kernel with psi=1"
 _PRESSURE: Final = "container_pressure_cpu_waiting_seconds_total"
@@ -241,6 +251,21 @@ class Inventory(msgspec.Struct, frozen=True):
     def remedies(self) -> list[Remedy]:
         """The changes to this set-up that add the `needed` metrics. Their snippets list the `missing` ones."""
         return [fill_snippet(remedy, self.missing) for remedy in list_remedies(self.setup, self.needed)]
+
+    @property
+    def awaiting_trust(self) -> list[Exporter]:
+        """The ignored exporters in ``default``. They are often genuine there, so a result without them misleads."""
+        return [exporter for exporter, namespace in self.ignored.items() if namespace == DEFAULT_NAMESPACE]
+
+    def describe_missing_trust(self, trust_setting: str) -> str:
+        """Say why there can be no complete result, or return "". See `describe` for `trust_setting`."""
+        if not self.awaiting_trust:
+            return ""
+        exporters = _join(self.awaiting_trust, "and")
+        return (
+            f"problems would be missed without {exporters} in the namespace {DEFAULT_NAMESPACE},"
+            f" which is not trusted; if no tenant runs pods there, {trust_setting.format(DEFAULT_NAMESPACE)}"
+        )
 
     @property
     def lacks_pressure(self) -> bool:

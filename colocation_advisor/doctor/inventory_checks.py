@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterator
 
-from colocation_advisor.doctor.check_result import CheckResult
+from colocation_advisor.doctor.check_result import CheckResult, Verdict
 from pipeline.inventory import EXPORTERS, PRESSURE_ADVICE, Inventory
 
 
@@ -14,7 +14,8 @@ def check_inventory(cluster: str, inventory: Inventory) -> Iterator[CheckResult]
         fix = (
             f"if it is yours, add --monitoring-namespace {namespace}, or list it in prometheus.monitoring_namespaces"
         )
-        yield CheckResult(cluster, "prometheus", f"trust: {exporter}", "warning", message, fix)
+        verdict: Verdict = "failed" if exporter in inventory.awaiting_trust else "warning"
+        yield CheckResult(cluster, "prometheus", f"trust: {exporter}", verdict, message, fix)
     if inventory.remarks:
         yield CheckResult(cluster, "prometheus", "sources", "ok", " ".join(inventory.remarks))
     setup = f"Set-up: {inventory.setup or 'unknown'}"

@@ -215,6 +215,8 @@ def _count_problems(findings: Findings, problems: Sequence[ProblemCard]) -> str:
             for label, count in counts.items()
         )
         return f"{count_noun(len(problems), 'problem')} in {format_duration(86_400 * findings.days)}: {parts}."
+    if findings.inventory and findings.inventory.awaiting_trust:
+        return "The result is incomplete, because exporters in the namespace default were ignored."
     if any(finding.harm.has_loss for finding in findings.background):
         return (
             f"No problem in {format_duration(86_400 * findings.days)}. The harm that was found is too small to list."

@@ -32,6 +32,7 @@ from pipeline.formats import (
     join_names,
     join_workloads,
 )
+from pipeline.inventory import TRUST_OPTION, TRUST_SETTING
 from pipeline.objects.workloads import is_batch
 from pipeline.times import format_period
 from pipeline.workload_names import NAME_IN_TEXT, replace_names
@@ -228,8 +229,7 @@ def describe_blind_spots(findings: Findings) -> str:
     if findings.inventory is None:
         return ""
     is_scan = findings.coverage is not None
-    setting = "add --monitoring-namespace {}" if is_scan else "add it to prometheus.monitoring_namespaces"
-    return findings.inventory.describe(setting)
+    return findings.inventory.describe(TRUST_OPTION if is_scan else TRUST_SETTING)
 
 
 def list_limitations(findings: Findings) -> list[str]:

@@ -27,7 +27,7 @@ from pipeline.collectors.windows.counters import to_datetime
 from pipeline.collectors.windows.survey import QueryOptions, Survey, read_own_cluster, survey_server
 from pipeline.errors import BadInput, SourceError
 from pipeline.formats import format_duration, join_names
-from pipeline.inventory import Inventory, take_inventory
+from pipeline.inventory import TRUST_OPTION, Inventory, take_inventory
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import Period
 from pipeline.source_interfaces import MetricsSource
@@ -105,7 +105,8 @@ def open_history(
     For a fixed `options.until` in the past and an empty cache, the requests are the same in every run.
 
     Raises:
-        BadInput: If an option is invalid, Prometheus cannot be found, or the cache cannot be written.
+        BadInput: If an option is invalid, Prometheus cannot be found, its exporters await the user's trust, or the
+            cache cannot be written.
         SourceError: If a query fails. What was read before remains in the cache.
     """
     now = datetime.now(UTC)
@@ -136,6 +137,8 @@ def open_history(
             if error.reason == "bad_query" and (queries.match or queries.families):
                 raise BadInput(f"--match or --latency-metric: {error}") from None
             raise
+        for _, survey in grids:
+            _check_trust(survey, has_api=view.nodes is not None)
         if not cache.confirm_guesses(view.objects):
             grids = cache.restart(since, until)
         first = since
@@ -166,6 +169,12 @@ def open_history(
     with closing(client), ExitStack() as locks:
         view = read_cluster(options, now)
         yield read_own_cluster(read, queries)
+
+
+def _check_trust(survey: Survey, *, has_api: bool) -> None:
+    inventory = take_inventory(survey.seen, survey.since, survey.until, has_api=has_api)
+    if inventory and inventory.awaiting_trust:
+        raise BadInput(inventory.describe_missing_trust(TRUST_OPTION))
 
 
 def _announce_size(surveys: Sequence[Survey], announce: Callable[[str], None]) -> None:

@@ -41,7 +41,7 @@ from pipeline.collectors.windows.survey import (
 )
 from pipeline.errors import ColocationError, PermanentError, SourceError
 from pipeline.function_names import FunctionIndex
-from pipeline.inventory import take_inventory
+from pipeline.inventory import TRUST_SETTING, Inventory, take_inventory
 from pipeline.promql import build_selector
 from pipeline.records import Batch, Gap, NodeAddress, Period, Rejection
 from pipeline.schemas import WINDOWS, WORKLOADS
@@ -261,10 +261,11 @@ class _ScheduledCollector:
         )
 
     def _record_metrics(self, survey: Survey) -> tuple[SourceError, ...]:
-        """Store the input of the inventory, and return a failure if an exporter has disappeared."""
+        """Store the input of the inventory, and return a failure if an exporter has disappeared or awaits trust."""
         seen = list_seen_metrics(survey, self._options)
         merged = self._store.write(lambda con: collected_windows.add_seen_metrics(con, self._cluster, seen))
-        problem = merged.describe_disappearance(survey.since)
+        inventory = take_inventory(seen, survey.since, survey.until, has_api=True) or Inventory()
+        problem = inventory.describe_missing_trust(TRUST_SETTING) or merged.describe_disappearance(survey.since)
         return (PermanentError("prometheus", "empty", problem),) if problem else ()
 
     def _survey(self, period: Period) -> Survey:

@@ -76,7 +76,7 @@ _HASHED_REPLICA_SET: Final = re.compile(r"(.+)-[4-9bcdf]{6,10}")
 _KNATIVE_DEPLOYMENT: Final = re.compile(r"(.+)-[0-9]{5}-deployment")
 _GENERATED_POD: Final = re.compile(rf"(.+)-{_GENERATED}{{5}}")
 #: Kubernetes shortens a long prefix to 58 characters, which cuts into the hash and removes the dash after it.
-_TRUNCATED_POD: Final = re.compile(rf"(?=.{{63}}$)(.+)-[4-9bcdf]{{1,10}}{_GENERATED}{{5}}")
+_TRUNCATED_POD: Final = re.compile(rf"(?=.{{63}}$)(.+)-([4-9bcdf]{{1,10}}){_GENERATED}{{5}}")
 _ORDINAL_POD: Final = re.compile(r"(.+)-(?:0|[1-9][0-9]{0,2})")
 _SPARK_POD: Final = re.compile(r"(.+-[0-9a-f]{10,})-(?:driver|exec-[0-9]+)")
 #: GitLab names a job's pod after the runner's token, the project and a slot.
@@ -166,12 +166,17 @@ def is_batch(workload: str) -> bool:
 
 
 def read_template_hash(pod: str) -> str:
-    """Return the hash of the pod template in the name of a ReplicaSet's pod, or "" for any other pod."""
+    """Return the hash of the pod template in the name of a ReplicaSet's pod, or "" for any other pod.
+
+    If the Deployment has a name of 48 to 56 characters, only the start of the hash remains.
+    A longer name leaves nothing of it.
+    """
     name = pod.rpartition("/")[2]
     generated = _GENERATED_POD.fullmatch(name)
     if generated and _HASHED_REPLICA_SET.fullmatch(generated[1]):
         return generated[1].rpartition("-")[2]
-    return ""
+    truncated = _TRUNCATED_POD.fullmatch(name)
+    return truncated[2] if truncated else ""
 
 
 def identify_workload(

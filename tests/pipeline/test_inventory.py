@@ -122,6 +122,25 @@ def test_the_only_exporter_is_named_but_not_trusted(trusted: tuple[str, ...], ig
     assert ("--monitoring-namespace infra" in inventory.describe(OPTION)) == bool(ignored)
 
 
+def test_no_result_is_complete_without_the_exporters_in_default() -> None:
+    state = expose(METRICS[Exporter.STATE], job="ksm", instance="10.1.0.2:8080", namespace="default", pod="ksm")
+    inventory = survey(state)
+    assert "--monitoring-namespace default" in inventory.describe_missing_trust(OPTION)
+    assert [check.check for check in check_inventory("c", inventory) if check.verdict == "failed"] == [
+        "trust: kube-state-metrics"
+    ]
+    assert "incomplete" in render_summary(Findings(workloads=3, assessed=3, inventory=inventory)).split("\n\n")[0]
+    assert not survey(state, monitoring_namespaces=("default",)).ignored
+    genuine = expose(METRICS[Exporter.STATE], job="ksm", instance="10.1.0.3:8080", namespace="monitoring", pod="ksm")
+    assert not survey([*state, *genuine]).ignored
+
+
+def test_the_api_server_is_no_tenant_of_default() -> None:
+    target = {"job": "apiserver", "instance": "10.1.0.1:443", "namespace": "default", "service": "kubernetes"}
+    assert "prober_probe_total" not in survey(expose([PROBES], **target)).missing
+    assert "prober_probe_total" in survey(expose([PROBES], **target, pod="impostor")).missing
+
+
 def test_says_that_an_exporter_appeared_halfway_or_runs_twice() -> None:
     series = expose(METRICS[Exporter.NODE], 550, job="node", instance="n1:9100")
     for instance in "ab":

@@ -20,7 +20,9 @@ from pipeline.node_timeline import PROBE_DELAY_S, ExitReport, PodExit, ReportedS
 from pipeline.records import Series
 from pipeline.workload_names import WorkloadName
 
-_LAST_EXIT: Final = "kube_pod_container_status_last_terminated_"
+#: The prefixes of kube-state-metrics. A native sidecar is an init container.
+_STATUS: Final = "kube_pod_container_status_"
+_INIT_STATUS: Final = "kube_pod_init_container_status_"
 _OOM_KILLED: Final = 'reason="OOMKilled"'
 #: The kubelet restarts a container at most five minutes after its exit, and a scrape sees that a little later.
 _MAX_BACKOFF_S: Final = 400
@@ -155,15 +157,23 @@ def _find_pods(cluster: ClusterSeries, template: str, metric: str, matcher: str 
 
 
 def _read_restarts(cluster: ClusterSeries) -> _ContainerExits:
-    pods = _find_pods(cluster, "changes({0}) > 0", RESTARTS)
+    yield from _read_statuses(cluster, _STATUS)
+    if sidecars := cluster.history.sidecars:
+        for (pod, container), pod_exit in _read_statuses(cluster, _INIT_STATUS):
+            if container in sidecars.get(pod, ()):  # Other init containers often fail until a dependency is ready.
+                yield (pod, container), pod_exit
 
-    def read(metric: str, matcher: str = "") -> dict[ContainerName, list[Series]]:
-        return cluster.read_containers("{0}", metric, pods, matcher, grid=cluster.grid)
 
-    reasons = read(f"{_LAST_EXIT}reason", _OOM_KILLED)
-    codes = read(f"{_LAST_EXIT}exitcode")
-    end_times = read(f"{_LAST_EXIT}timestamp")
-    for container, counters in read(RESTARTS).items():
+def _read_statuses(cluster: ClusterSeries, prefix: str) -> _ContainerExits:
+    pods = _find_pods(cluster, "changes({0}) > 0", f"{prefix}restarts_total")
+
+    def read(suffix: str, matcher: str = "") -> dict[ContainerName, list[Series]]:
+        return cluster.read_containers("{0}", prefix + suffix, pods, matcher, grid=cluster.grid)
+
+    reasons = read("last_terminated_reason", _OOM_KILLED)
+    codes = read("last_terminated_exitcode")
+    end_times = read("last_terminated_timestamp")
+    for container, counters in read("restarts_total").items():
         for seen in _find_increases(counters):
             ended = _read_at(end_times.get(container, ()), seen, cluster.grid)
             is_killed = _read_at(reasons.get(container, ()), seen, cluster.grid) == 1

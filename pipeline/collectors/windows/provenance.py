@@ -55,7 +55,6 @@ MONITORING_NAMESPACES: Final = (
     "linkerd-viz",
     "knative-serving",
     "cilium",
-    "default",
 )
 #: Where ingress controllers and gateways are usually installed. Only their metrics of calls are believed.
 INGRESS_NAMESPACES: Final = (
@@ -121,7 +120,7 @@ class ScrapeTargets:
         self.trusted = {"", *MONITORING_NAMESPACES, *trusted}
         up = build_selector("up", match, 'metrics_path!="/metrics/cadvisor"')
         span_s += _POSTDATING_S + _BACKDATING_S
-        promql = f"count by ({join_labels(ORIGIN_LABELS)}) (last_over_time({up}[{span_s}s]))"
+        promql = f"count by ({join_labels(ORIGIN_LABELS)}, service) (last_over_time({up}[{span_s}s]))"
         end = to_datetime(until + _BACKDATING_S)
         self._targets = _index_targets(series.labels for series in source.instant(promql, end))
         self._is_list_refused = False
@@ -226,6 +225,8 @@ def _index_targets(series: Iterable[Labels]) -> _Targets:
     for labels in series:
         pods = {(labels[namespace], labels.get(pod, "")) for namespace, pod in _TARGET_PODS if namespace in labels}
         target = (labels.get("job", ""), labels.get("instance", ""))
+        if pods == {("default", "")} and labels.get("service") == "kubernetes":  # The API server is no pod there.
+            pods = set()
         if len(pods) < 2:
             targets[target] |= pods or {("", "")}
         else:  # The target exposes a series named ``up``, or Prometheus has copied a label from it.

@@ -23,6 +23,14 @@ def test_a_rollback_is_a_rollout_but_a_new_replica_is_not() -> None:
     assert list_rollouts([("db-0", 0, 9), ("agent-x7k2p", 10, 20)]) == []
 
 
+@pytest.mark.parametrize(("length", "rollouts"), [(46, 1), (47, 1), (48, 1), (56, 1), (57, 0), (63, 0)])
+def test_rollouts_are_found_while_the_name_of_a_pod_has_a_part_of_the_hash(length: int, rollouts: int) -> None:
+    # Kubernetes keeps 58 characters of the prefix, and appends five random ones.
+    old, new = (f"{'a' * length}-{revision}-"[:58] for revision in ("7d9f8b6c5d", "5c6b7d8f94"))
+    pods = [(f"{old}x2k4p", 0, 100), (f"{old}bcd45", 20, 100), (f"{new}q8w2z", 90, 200)]
+    assert len(list_rollouts(pods)) == rollouts
+
+
 def test_a_rollout_shares_the_delay_with_other_causes_for_one_day() -> None:
     rows = build_windows()
     last = rows[rows["time"] == rows["time"].max()]

@@ -68,6 +68,23 @@ def test_pushed_spans_of_probes_and_errors_are_left_out() -> None:
     assert read_latency(*spans) == (metric, 20.0)
 
 
+@pytest.mark.parametrize(("policy", "culprits"), [("Always", ["data/deployment/hog"]), ("", [])])
+def test_kill_of_an_init_container_counts_if_it_is_a_sidecar(policy: str, culprits: list[str]) -> None:
+    series = []
+    for name, labels, times, values in export_kill():
+        if not (name.startswith("kube_pod_container_status_") and labels["namespace"] == "shop"):
+            series.append((name, labels, times, values))
+            continue
+        sidecar = labels | {"container": "istio-proxy"}
+        series.append((name.replace("kube_pod_", "kube_pod_init_"), sidecar, times, values))
+        if name.endswith("restarts_total"):
+            series.append((name, labels, times, 0 * values))
+            series.append(
+                ("kube_pod_init_container_info", sidecar | {"restart_policy": policy}, times, 0 * values + 1)
+            )
+    assert list_culprits(series) == culprits
+
+
 def test_owner_kinds_in_lower_case_name_the_workload() -> None:
     series = export_kill()
     for _, labels, _, _ in series:
