@@ -70,6 +70,7 @@ def write_csv_rows(result: DuckDBPyRelation, path: Path) -> None:
         _CSV_CELLS[str(column_type).lower()].format(f"#{position}")
         for position, column_type in enumerate(result.types, 1)
     ]
+    result.query("unused", "SET threads = 1")  # To keep the order, several threads would buffer most of the rows.
     result.project(", ".join(cells)).write_csv(str(path), header=False)
 
 
