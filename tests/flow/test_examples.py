@@ -31,6 +31,7 @@ EXPECTED = {
     "cron": r"(?s)batch/report.*report\.html",
     "sql": r"batch/cronjob/report\W+1 ",
     "python": r"shop/deployment/cart batch/cronjob/report +0\.[45]",
+    "feast": r"agree on all 3,\d+ rows",
     "imports": r"nodes\W+1\W+0\W+0\W+edge",
 }
 #: Commands that need a cluster or another server, or that run until they are interrupted.
@@ -86,6 +87,8 @@ def checkout(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_example_shows_its_result_and_leaves_nothing_behind(
     name: str, checkout: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if name == "feast" and "FEAST_PYTHON" not in os.environ:
+        pytest.skip("needs FEAST_PYTHON, the interpreter of an environment with Feast")
     with socket.create_server(("127.0.0.1", 0)) as listener:
         monkeypatch.setenv("PORT", str(listener.getsockname()[1]))
     files = set(checkout.rglob("*"))
