@@ -60,8 +60,8 @@ def open_query(store: Store, query: str, span: Period = ALL_TIME) -> Iterator[Du
 
 
 def can_write_csv(result: DuckDBPyRelation) -> bool:
-    """Return whether `write_csv_rows` supports a result. A row with one empty cell would become a blank line."""
-    return len(result.types) > 1 and all(str(column_type).lower() in _CSV_CELLS for column_type in result.types)
+    """Return whether `write_csv_rows` supports the types of a result."""
+    return all(str(column_type).lower() in _CSV_CELLS for column_type in result.types)
 
 
 def write_csv_rows(result: DuckDBPyRelation, path: Path) -> None:
@@ -70,6 +70,8 @@ def write_csv_rows(result: DuckDBPyRelation, path: Path) -> None:
         _CSV_CELLS[str(column_type).lower()].format(f"#{position}")
         for position, column_type in enumerate(result.types, 1)
     ]
+    if len(cells) == 1:  # Readers skip a blank line, so the cell must be a quoted empty text.
+        cells = [f"coalesce(({cells[0]})::VARCHAR, '')"]
     result.query("unused", "SET threads = 1")  # To keep the order, several threads would buffer most of the rows.
     result.project(", ".join(cells)).write_csv(str(path), header=False)
 

@@ -134,6 +134,11 @@ def test_csv_is_the_same_whether_duckdb_or_python_writes_it(store, capsys):
         assert written == render_rows(result.columns, result.to_arrow_table().to_pylist(), Format.csv)
 
 
+def test_csv_of_one_column_has_no_blank_line(store, capsys):
+    assert main(["sql", "SELECT unnest([0.5, NULL, -2]::DOUBLE[]) AS x", "-o", "csv"]) == 0
+    assert capsys.readouterr().out == 'x\n0.5\n""\n-2.0\n'
+
+
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
