@@ -1,7 +1,7 @@
 ALTER TABLE windows ADD COLUMN memory_request_bytes DOUBLE;
 ALTER TABLE windows ADD COLUMN memory_limit_bytes DOUBLE;
 
--- Earlier builds stored a burst's seconds both for its incident and for its pair. Their windows may have expired.
+-- Count a burst's seconds once, where they are stored for both its incident and its pair. Their windows may have expired.
 CREATE TABLE loss_with_one_owner AS
 SELECT * REPLACE (
     if(source = 'windows' AND request_s > 0, greatest(request_s - claimed_request_s, 0), request_s) AS request_s,

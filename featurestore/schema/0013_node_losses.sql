@@ -1,3 +1,3 @@
--- The pods that were lost with their node. Earlier builds counted them as evictions.
+-- The pods that were lost with their node. Existing rows count them as evictions.
 ALTER TABLE hourly_loss ADD COLUMN node_losses DOUBLE;
 ALTER TABLE findings ADD COLUMN node_losses DOUBLE;

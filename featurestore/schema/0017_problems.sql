@@ -6,7 +6,7 @@ CREATE TABLE problems (              -- a copy of the problems in the table plan
     findings VARCHAR[], incidents VARCHAR[], action BIGINT
 );
 
--- Earlier builds told the causes of one party apart by flags and by other fields.
+-- Derive the cause of each stored incident from its flags and other fields.
 CREATE TABLE incidents_with_causes AS
 SELECT * REPLACE (
     json_merge_patch(document, json_object('specific_cause', CASE

@@ -23,7 +23,7 @@ SELECT * REPLACE (
 CREATE OR REPLACE TABLE hourly_loss AS FROM loss_with_origins;
 DROP TABLE loss_with_origins;
 
--- Earlier builds joined the nodes of one type with commas.
+-- Give each node of a comma-separated list its own row.
 CREATE TABLE causes_by_node AS SELECT * REPLACE (unnest(string_split(node, ', ')) AS node) FROM node_causes;
 DELETE FROM node_causes;
 INSERT INTO node_causes FROM causes_by_node;

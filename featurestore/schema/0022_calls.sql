@@ -6,7 +6,7 @@ CREATE TABLE calls (                 -- one row per caller, callee and window, s
     is_confirmed BOOLEAN NOT NULL                                    -- the namespaces of both ends report the call
 );
 
--- Earlier builds stored only confirmed pairs, with the end of the last window in which they were seen.
+-- The existing rows are confirmed pairs, with the end of the last window in which they were seen.
 INSERT INTO calls
 SELECT cluster, "at" - to_seconds(coalesce(seconds, 60)), coalesce(seconds, 60), caller, callee, '', NULL, NULL, true
 FROM workload_calls

@@ -5,7 +5,7 @@ CREATE TABLE settings (cluster VARCHAR NOT NULL, id VARCHAR NOT NULL, document V
 CREATE TABLE proofs (cluster VARCHAR NOT NULL, id VARCHAR NOT NULL, document VARCHAR NOT NULL);        -- by finding
 CREATE TABLE chosen_fixes (cluster VARCHAR NOT NULL, id VARCHAR NOT NULL, document VARCHAR NOT NULL);
 
--- Earlier builds kept all of that in the report.
+-- Fill these tables from the stored reports.
 CREATE TABLE reports AS FROM plans WHERE json_valid(document);
 CREATE TABLE reported AS
 SELECT cluster, unnest(json_extract(document, '$.findings[*]') || json_extract(document, '$.other_causes[*]')) AS f
