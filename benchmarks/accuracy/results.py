@@ -100,20 +100,38 @@ def _format_figure(summary: Summary) -> str:
 
 
 def format_table(current: Mapping[str, RowResult], committed: Mapping[str, Summaries]) -> str:
-    """Format a Markdown table. The worst seed follows a mean in brackets, and the committed figure in parentheses."""
-    lines = [["Data", *map(str.capitalize, _COLUMNS), "Commit", "Seeds", "Other figures"]]
+    """Format a Markdown table of the rows with pairs, and one of the others.
+
+    The worst seed follows a mean in brackets, and the committed figure in parentheses.
+    """
+    with_pairs = [["Data", *map(str.capitalize, _COLUMNS), "Seeds", "Other figures"]]
+    without_pairs = [["Data", "Seeds", "Figures"]]
     for row, result in sorted(current.items()):
         cells = {name: _format_figure(summary) for name, summary in result.figures.items()}
         for name, before in committed.get(row, {}).items():
             if before.best is not Best.UNCHECKED:
                 cells[name] = f"{cells.get(name, '-')} ({before.value:.2f})"
         others = "; ".join(f"{name} {cell}" for name, cell in cells.items() if name not in _COLUMNS)
-        seeds = ", ".join(map(str, result.seeds)) or "-"
-        lines.append([row, *(cells.get(name, "-") for name in _COLUMNS), result.commit, seeds, others])
+        seeds = _format_seeds(result.seeds)
+        if cells.keys().isdisjoint(_COLUMNS):
+            without_pairs.append([row, seeds, others])
+        else:
+            with_pairs.append([row, *(cells.get(name, "-") for name in _COLUMNS), seeds, others])
+    return "\n".join(_align_columns(lines) for lines in (with_pairs, without_pairs) if len(lines) > 1)
+
+
+def _format_seeds(seeds: Sequence[int]) -> str:
+    if len(seeds) > 1 and list(seeds) == list(range(seeds[0], seeds[-1] + 1)):
+        return f"{seeds[0]}-{seeds[-1]}"
+    return ", ".join(map(str, seeds)) or "-"
+
+
+def _align_columns(lines: Sequence[Sequence[str]]) -> str:
+    header, *rows = lines
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    widths[-1] = len(lines[0][-1])
-    lines.insert(1, ["-" * width for width in widths])
-    return "".join(f"| {' | '.join(map(str.ljust, line, widths))} |\n" for line in lines)
+    widths[-1] = len(header[-1])
+    rule = ["-" * width for width in widths]
+    return "".join(f"| {' | '.join(map(str.ljust, line, widths))} |\n" for line in (header, rule, *rows))
 
 
 def read_results(path: Path) -> dict[str, RowResult]:

@@ -127,7 +127,8 @@ def test_publishing_uses_other_seeds_and_saves_each_row_with_its_commit(monkeypa
     with pytest.raises(ZeroDivisionError):
         command.main(["--publish"])
 
-    assert "| 0123abcd | 20007 | seed 20007.00 |" in results.PAGE.read_text(encoding="utf-8")
+    assert "| 20007 | seed 20007.00 |" in results.PAGE.read_text(encoding="utf-8")
+    assert results.read_results(results.PUBLISHED)["works"].commit == "0123abcd"
     assert results.read_results(results.RESULTS)["works"].figures["seed"].value == 7
 
 

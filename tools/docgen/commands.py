@@ -1,6 +1,7 @@
 """Generate the command reference from the Typer application."""
 
 import inspect
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import fields
 from typing import Any
@@ -27,6 +28,9 @@ from rules.recommend import Recommendation
 
 #: The syntax of a parameter and its meaning.
 _Row = tuple[str, str]
+
+#: A parameter that this many commands describe alike is explained only once.
+_MIN_SHARING_COMMANDS = 10
 
 _INTRODUCTION = """\
 # Commands
@@ -149,13 +153,16 @@ def markdown() -> str:
     """Return the command reference as Markdown."""
     commands = sorted(walk_commands(typer.main.get_command(app)))
     connection = [row for row in _list_parameters(dict(commands)["doctor"]) if not row[0].startswith("-o,")]
-    parts = [_INTRODUCTION, "\n## Connection options\n", *_render_table(connection)]
+    counts = Counter(row for _, command in commands for row in _list_parameters(command))
+    common = [row for row, count in counts.items() if count >= _MIN_SHARING_COMMANDS]
+    parts = [_INTRODUCTION, "\n## Common options\n", *_render_table(common)]
+    parts += ["\n## Connection options\n", *_render_table(connection)]
     for name, command in commands:
-        parts += _render_command(name, command, connection)
+        parts += _render_command(name, command, common, connection)
     return "".join(parts)
 
 
-def _render_command(name: str, command: Any, connection: Sequence[_Row]) -> Iterator[str]:
+def _render_command(name: str, command: Any, common: Sequence[_Row], connection: Sequence[_Row]) -> Iterator[str]:
     context = typer.Context(command, info_name=f"colocate {name}")
     usage = " ".join(["colocate", name, *command.collect_usage_pieces(context)])
     yield f"\n## colocate {name}\n\n    {usage}\n\n{inspect.cleandoc(command.help or '')}\n\n"
@@ -165,7 +172,9 @@ def _render_command(name: str, command: Any, connection: Sequence[_Row]) -> Iter
     if set(connection) <= set(rows):
         rows = [row for row in rows if row not in connection]
         yield "\nIt also takes the [connection options](#connection-options).\n"
-    yield from _render_table(rows)
+    if options := [f"`{row[0].rpartition(' ')[0]}`" for row in rows if row in common]:
+        yield f"\n[Common options](#common-options): {'; '.join(options)}.\n"
+    yield from _render_table([row for row in rows if row not in common])
 
 
 def _list_parameters(command: Any) -> list[_Row]:

@@ -1,7 +1,8 @@
 """Generate the HTTP reference from the server's OpenAPI document."""
 
 import asyncio
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Container, Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -61,18 +62,29 @@ EXAMPLES = (
     ("Explain the estimate for one pair", "curl '{}/v1/evidence?victim=guest/resize&aggressor=guest/train'"),
 )
 _BASE_URL = "http://localhost:8080"
+#: A parameter that this many routes describe alike is explained only once.
+_MIN_SHARING_ROUTES = 4
 
 
 def markdown() -> str:
     """Return the HTTP API reference as Markdown."""
     parts = [_INTRODUCTION, '\n## Examples\n\nIf a token is configured, add `-H "Authorization: Bearer $TOKEN"`.\n']
     parts += [f"\n{description}:\n\n    {command.format(_BASE_URL)}\n" for description, command in EXAMPLES]
-    parts.append("\n## Routes\n")
-    for path, operations in read_openapi()["paths"].items():
+    paths = read_openapi()["paths"]
+    counts = Counter(
+        note
+        for operations in paths.values()
+        for each in operations.values()
+        for note in _describe_query(each).values()
+    )
+    common = [note for note, count in counts.items() if count >= _MIN_SHARING_ROUTES]
+    parts += ["\n## Common parameters\n\n", *(f"- {note}\n" for note in common)]
+    parts.append("\nA route's `since` shows the form of times.\n\n## Routes\n")
+    for path, operations in paths.items():
         for method, operation in operations.items():
             public = " *Public.*" if operation.get("security") == [] else ""
             parts.append(f"\n### {method.upper()} {path}\n\n{operation['summary']}.{public}\n\n")
-            parts += [f"- {note}\n" for note in _describe(operation)]
+            parts += [f"- {note}\n" for note in _describe(operation, common)]
     return "".join(parts)
 
 
@@ -89,13 +101,21 @@ async def _fetch_openapi() -> Any:
             return (await client.get("/openapi.json")).raise_for_status().json()
 
 
-def _describe(operation: dict[str, Any]) -> Iterator[str]:
+def _describe_query(operation: dict[str, Any]) -> dict[str, str]:
+    notes = {}
     for parameter in operation.get("parameters", ()):
         if parameter["in"] == "query":
             choices = parameter["schema"].get("enum")
-            yield f"`{parameter['name']}`: {parameter['description']}" + (
-                f" ({', '.join(choices)})" if choices else ""
-            )
+            suffix = f" ({', '.join(choices)})" if choices else ""
+            notes[parameter["name"]] = f"`{parameter['name']}`: {parameter['description']}{suffix}"
+    return notes
+
+
+def _describe(operation: dict[str, Any], common: Container[str]) -> Iterator[str]:
+    notes = _describe_query(operation)
+    yield from (note for note in notes.values() if note not in common)
+    if names := [f"`{name}`" for name, note in notes.items() if note in common]:
+        yield f"[Common parameters](#common-parameters): {', '.join(names)}"
     if body := operation.get("requestBody", {}).get("content"):
         formats = "JSON or YAML" if "application/yaml" in body else "JSON"
         yield f"Body: {_type_name(body['application/json']['schema'])}, as {formats}"
