@@ -1,4 +1,4 @@
-"""Check a release against what is known about a cluster, for ``colocate recommend`` and the Python API."""
+"""Check a release against what is known about a cluster, for the command, the web UI and the Python API."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
@@ -12,6 +12,7 @@ from colocation_advisor.report.recommendation import evaluate_manifest, is_alway
 from featurestore.snapshot import Snapshot
 from featurestore.store.control_store import ControlStore
 from jobs.config import Settings, client_factories
+from jobs.hpa.stored_intents import load_intents
 from jobs.release_input import ReleaseInput
 from jobs.streams.hosts.job_service import load_host_rules
 from jobs.trial.assignment import TrialIndex
@@ -23,6 +24,7 @@ from pipeline.collectors.cluster_state import read_release_state
 from pipeline.errors import BadInput, ColocationError
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import KubeContext
+from rules.hpa.plugin import build_index
 from rules.outlook.cluster import refresh_snapshot
 from rules.outlook.release import Release, check_release
 from rules.outlook.turn import Member
@@ -86,18 +88,20 @@ def recommend_release(
 ) -> list[tuple[Evaluation, Recommendation]]:
     """Apply `evaluate_manifest` to each workload, and add the outlooks under the webhook's configured mode.
 
-    Without `settings`, no webhook, trial or stream job is assumed. `warn` is called if a trial has shown that such
-    advice does harm.
+    Without `settings`, no webhook, trial, stream job or hardware intent is assumed. `warn` is called if a trial has
+    shown that such advice does harm.
     """
     policy = Policy(mode=mode)
     webhook_policy = Policy(mode="observe")
     hosts = None
+    intents = None
     trials = TrialIndex([])
     if settings is not None:
         policy = client_factories.build_policy(settings, cluster.name, mode=mode)
         webhook_policy = client_factories.build_policy(settings, cluster.name)
         control = ControlStore(settings.store.control, settings.store.deadline)
         hosts = load_host_rules(control, cluster.name)
+        intents = None if static else build_index(load_intents(control), cluster.name, version=0)
         trials = TrialIndex(list_trials(control))
 
     members = []
@@ -110,6 +114,7 @@ def recommend_release(
             namespace=namespace,
             at=at,
             hosts=hosts,
+            intents=intents,
             symmetric=settings is not None and settings.disks.symmetric,
             static=static,
         )

@@ -13,7 +13,7 @@ import msgspec
 from featurestore.records.risks import Answer
 from jobs.disks import inputs
 from jobs.disks.inputs import PodInput
-from jobs.runtime.manifest_pods import is_other_kind
+from jobs.runtime.manifest_pods import Manifest, is_other_kind
 from pipeline.errors import BadInput
 from pipeline.file_io import read_stdin, read_text
 from pipeline.objects.quantity import parse_amount
@@ -238,7 +238,9 @@ def parse_release(documents: Iterable[tuple[Path, Any]], namespace: str | None =
             files[key] = file
             _validate(file, manifest, _with_spec(_WorkloadSpec) if "spec" in manifest else dict)
             sources = inputs.parse_pods(file, manifest, companions, namespace)
-            release.workloads.extend(Workload(source, bool(hooks)) for source in sources)
+            for source in sources:
+                _require_containers(file, source.manifest)
+                release.workloads.append(Workload(source, bool(hooks)))
         elif _read_group(manifest) in _WORKLOAD_GROUPS and kind != "ControllerRevision":
             raise BadInput(f"{file}: {name}: {manifest['apiVersion']} has no kind {kind}; check its spelling")
         elif _is_custom(manifest):
@@ -249,6 +251,15 @@ def parse_release(documents: Iterable[tuple[Path, Any]], namespace: str | None =
             _validate(file, completed, _SCHEMAS[kind])
             release.objects.append(completed | {"metadata": metadata | {"name": name, "namespace": own_namespace}})
     return release
+
+
+def _require_containers(file: Path, manifest: Manifest) -> None:
+    """A pod without containers requests nothing, so it would fit anywhere. The API server rejects it."""
+    if not manifest.pod["spec"].get("containers"):
+        field_path = ".".join((*manifest.path, "spec", "containers"))
+        raise BadInput(
+            f"{file}: {manifest.kind} {manifest.name}: {field_path} is missing or empty; check its spelling"
+        )
 
 
 def _list_hooks(manifest: Mapping[str, Any]) -> frozenset[str]:

@@ -71,6 +71,11 @@ class Drive(msgspec.Struct, frozen=True):
     usage: str = ""
     system: bool = False
 
+    @property
+    def is_offline(self) -> bool:
+        """Whether the driver no longer sees it on its node."""
+        return self.status == "OFFLINE"
+
 
 class Volume(msgspec.Struct, frozen=True):
     """A volume on a drive or in a volume group. `owners` are the names of the pods that mount it."""

@@ -11,6 +11,7 @@ from pipeline.formats import format_slowdown
 
 #: Maximum number of nodes in the table of overlaps.
 _MAX_NODES = 5
+_ESTIMATE_NOTE = "This is a model's estimate for a fully busy neighbour. colocate findings shows the measured harm."
 
 
 def render_explanation(explanation: Explanation) -> str:
@@ -20,6 +21,7 @@ def render_explanation(explanation: Explanation) -> str:
     sections = [
         escape_unprintable(heading),
         wrap_text(f"Result: {explanation['summary']}.") + "\n" + wrap_text(f"Meaning: {explanation['meaning']}."),
+        wrap_text(_ESTIMATE_NOTE) if explanation["slowdown"] is not None else "",
         _section("Evidence", describe_evidence(explanation)),
         _section("What to do", explanation.get("advice", ())),
         _render_nodes(explanation),

@@ -272,7 +272,8 @@ def print_serving(url: str, settings_file: Path) -> None:
     print_line(
         f"The web UI moves the times of the recordings up to the present."
         f" Parts 1 and 11 are in the clusters {served_cluster.BEFORE_FIX} and"
-        f" {served_cluster.AFTER_FIX}, and parts 3 to 5 in {CLUSTER}. The cluster {served_cluster.CLUSTER} has a"
+        f" {served_cluster.AFTER_FIX}, parts 3 to 5 in {CLUSTER}, and part 10 in {served_cluster.CALLS}."
+        f" The cluster {served_cluster.CLUSTER} has a"
         " longer recording of six servers, and the examples. Copies of its pods go through the webhook. They never"
         " run, so their trial gets no verdict."
     )

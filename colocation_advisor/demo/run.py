@@ -140,6 +140,7 @@ def serve_demo(
         _store_stage(served_cluster.AFTER_FIX, story.after, after, settings, age)
         output.print_release(service_scan.check_release(story.before, before))
         _show_functions(functions, settings, _choose_shift(functions), verbose=verbose)
+        _store_calls(settings)
         served_cluster.collect_and_learn(services, settings)
         output.print_examples(snapshot_file.load_snapshot(settings.store.snapshot))
         output.print_slow_service(_ask_why_slow())
@@ -231,7 +232,7 @@ def _forget_earlier_run(settings: config.Settings) -> None:
     if not settings.store.path.exists():
         return
     with Store(settings.store.path).session() as session:
-        for cluster in (CLUSTER, served_cluster.CLUSTER, served_cluster.BEFORE_FIX, served_cluster.AFTER_FIX):
+        for cluster in (CLUSTER, *served_cluster.CLUSTERS):
             queries.purge_cluster(session, cluster)
     settings.store.snapshot.unlink(missing_ok=True)
 
@@ -280,6 +281,14 @@ def _store_stage(
 ) -> None:
     served_cluster.store_recording(cluster, stage, scan, settings, age)
     _add_note(settings, cluster, f"before-fix and after-fix are two scans of one recording. {BURSTS_NOTE}")
+
+
+def _store_calls(settings: config.Settings) -> None:
+    recording = service_scan.widen_to_cluster(service_scan.load_call_recording())
+    scan = service_scan.scan_recording(recording)
+    period = Period(scan.findings.since or recording.since, recording.until)
+    age = time_shift.keep_within_hour(period, time_shift.measure_age(period.until))
+    served_cluster.store_recording(served_cluster.CALLS, recording, scan, settings, age)
 
 
 def _add_note(settings: config.Settings, cluster: str, note: str) -> None:

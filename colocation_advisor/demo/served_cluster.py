@@ -44,6 +44,8 @@ from pipeline.schemas import USAGE
 CLUSTER: Final = "services"
 BEFORE_FIX: Final = "before-fix"
 AFTER_FIX: Final = "after-fix"
+CALLS: Final = "calls"
+CLUSTERS: Final = (CLUSTER, BEFORE_FIX, AFTER_FIX, CALLS)
 
 _SETTINGS: Final = """\
 advice.namespaces = {{platform = "prefer"}}
@@ -103,8 +105,10 @@ def store_recording(
 
     store = Store(settings.store.path)
     end = recording.until
-    collect.run(settings, now=lambda: end, only=("nodes", "placements", "workloads"), clusters=[cluster])
-    for batch in (Batch("windows", scan.windows, watermark=end), _build_usage(scan.windows, end)):
+    if recording.objects:
+        collect.run(settings, now=lambda: end, only=("nodes", "placements", "workloads"), clusters=[cluster])
+    calls = Batch("calls", scan.calls, complete=False)
+    for batch in (Batch("windows", scan.windows, watermark=end), calls, _build_usage(scan.windows, end)):
         ingest(store, cluster, batch, collected=end, started=end)
     store.write(lambda con: time_shift.shift_history(con, cluster, shift))
     period = Period(recording.since + shift, end + shift)

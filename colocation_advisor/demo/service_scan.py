@@ -21,6 +21,7 @@ from colocation_advisor.scanner.analysis import run_scan
 from colocation_advisor.scanner.options import ScanOptions
 from colocation_advisor.scanner.release_cluster import scan_cluster
 from colocation_advisor.scanner.result import ScanResult
+from diagnosis.problems.measured_range import choose_reference
 from featurestore.records.findings import Findings
 from featurestore.records.risks import Outlook
 from jobs.release_input import read_release
@@ -80,6 +81,12 @@ def load_call_recording() -> ServiceRecording:
     manifest = json.loads((CALL_DIRECTORY / "manifest.json").read_bytes())
     since, until = map(datetime.fromisoformat, manifest["period"])
     return ServiceRecording(CALL_DIRECTORY, since, until, objects=[], measured={}, workload=manifest["workload"])
+
+
+def widen_to_cluster(recording: ServiceRecording) -> ServiceRecording:
+    """Turn a question about one workload into a scan of all workloads, in the time that the question reads."""
+    length = recording.until - recording.since
+    return replace(recording, since=recording.since - choose_reference(length), workload=None)
 
 
 def request_key(path: str, parameters: Mapping[str, str]) -> str:

@@ -21,8 +21,9 @@ from colocation_advisor.doctor import (
     storage,
     usage_checks,
 )
-from colocation_advisor.doctor.check_result import CheckResult, Verdict, suggest_fix
+from colocation_advisor.doctor.check_result import CheckResult, Verdict
 from colocation_advisor.doctor.endpoint_checks import T, call_with_timeout
+from colocation_advisor.report.source_advice import suggest_fix
 from colocation_advisor.scanner.connection import Connection, connect_prometheus, read_cluster
 from colocation_advisor.scanner.options import ScanOptions, validate_options
 from featurestore.store import collected_windows, queries

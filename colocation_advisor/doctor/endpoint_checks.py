@@ -10,7 +10,8 @@ from typing import Final, NamedTuple, TypeVar
 import httpx
 import pyarrow.compute as pc
 
-from colocation_advisor.doctor.check_result import PRESSURE_FIX, CheckResult, Verdict, suggest_fix
+from colocation_advisor.doctor.check_result import PRESSURE_FIX, CheckResult, Verdict
+from colocation_advisor.report.source_advice import suggest_fix
 from jobs.config import ReplicaSettings
 from jobs.replica_sync import REQUEST_TIMEOUT, connect_to_writer
 from jobs.runtime.digest_headers import REPLICATION_PREFIX

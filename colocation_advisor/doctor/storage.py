@@ -9,8 +9,9 @@ from typing import Any, TypeVar
 
 from duckdb import DuckDBPyConnection
 
-from colocation_advisor.doctor.check_result import CheckResult, Verdict, suggest_fix
+from colocation_advisor.doctor.check_result import CheckResult, Verdict
 from colocation_advisor.doctor.webhook_checks import check_findings
+from colocation_advisor.report.source_advice import suggest_fix
 from featurestore.registry import slices, snapshot_file
 from featurestore.registry.snapshot_builder import load_or_upgrade_snapshot
 from featurestore.schemas import compute_usable_share, describe_usable_share

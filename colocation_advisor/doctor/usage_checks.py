@@ -7,7 +7,8 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from colocation_advisor.doctor.check_result import CheckResult, suggest_fix
+from colocation_advisor.doctor.check_result import CheckResult
+from colocation_advisor.report.source_advice import suggest_fix
 from pipeline.collectors.missing_usage import RunningPod, find_pods_without_usage, list_cpu_samples
 from pipeline.collectors.workloads import ClusterObjects
 from pipeline.inventory import SeenMetrics

@@ -304,8 +304,8 @@ def _overlaps_by_node(
     return count_overlaps_by_node(victim, aggressor, same=pair["victim"] == pair["aggressor"])
 
 
-def require_namespace(snapshot: Snapshot, cluster: str, name: str, parameter: str = "--namespace") -> Namespace:
-    """Return a namespace, or raise `BadInput` if none of the cluster's workloads is in it."""
+def list_namespaces(snapshot: Snapshot, cluster: str) -> set[str]:
+    """Return the namespaces that have a workload or a pod."""
     of_functions = map_function_namespaces(snapshot, cluster)
     workloads = names_by_cluster(snapshot).get(cluster, set())
     existing = {
@@ -316,6 +316,12 @@ def require_namespace(snapshot: Snapshot, cluster: str, name: str, parameter: st
     pods = iter_rows(snapshot["placements"], ("cluster", "namespace"))
     existing.update(pod["namespace"] for pod in pods if pod["cluster"] == cluster)
     existing.discard("")
+    return existing
+
+
+def require_namespace(snapshot: Snapshot, cluster: str, name: str, parameter: str = "--namespace") -> Namespace:
+    """Return a namespace, or raise `BadInput` if none of the cluster's workloads is in it."""
+    existing = list_namespaces(snapshot, cluster)
     if existing and name not in existing:
         closest = " or ".join(get_close_matches(name, existing, 3, 0))
         raise BadInput(f"{parameter}: cluster {cluster} has no workload in {name!r}; did you mean {closest}?")

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from pipeline.formats import format_number, format_percent, format_slowdown
+from pipeline.formats import format_percent, format_slowdown
 
 Explanation = Mapping[str, Any]
 
@@ -28,12 +28,6 @@ def describe_evidence(explanation: Explanation) -> Iterator[str]:
         f"{evidence['activations']:,}{total} activations of {victim} overlapped with {explanation['aggressor']}"
         f" (a brief overlap counts less, so this is worth {evidence['effective_overlaps']:,.1f} runs side by side)."
     )
-    if explanation["baseline_ms"]:
-        durations = ", ".join(
-            f"{format_number(ms)} ms on {f'node type {node_type}' if node_type else 'any node'}"
-            for node_type, ms in explanation["baseline_ms"].items()
-        )
-        yield f"Without any neighbour, a typical run of {victim} takes {durations}. Slow runs make the mean higher."
     if estimate["slowdown"] is not None:
         significance = {True: " This is unlikely to be chance.", False: " This could be chance.", None: ""}
         yield (

@@ -7,7 +7,6 @@ from typing import Final
 from uuid import uuid4
 
 from colocation_advisor.report.wording import build_shortener
-from featurestore.records.risks import Outlook
 from featurestore.snapshot import Snapshot
 from jobs.disks import inputs
 from jobs.disks.inputs import PodInput
@@ -24,6 +23,7 @@ from rules.framework.message_formatting import summarize_evidence
 from rules.framework.request import Request
 from rules.framework.score_scaling import format_score
 from rules.hosts.pod_rules import HostRules, StreamJobRules
+from rules.hpa.plugin import ConsumerIndex
 from rules.recommend import Evaluation, RankedNode, Recommendation, evaluate
 from rules.request_builder import build_request
 from rules.view.policy_settings import Policy
@@ -41,6 +41,7 @@ def evaluate_manifest(
     namespace: str | None,
     at: datetime,
     hosts: HostRules | None = None,
+    intents: ConsumerIndex | None = None,
     symmetric: bool = False,
     static: bool = False,
 ) -> Evaluation:
@@ -54,6 +55,7 @@ def evaluate_manifest(
         namespace: Namespace that overrides the one in the manifest.
         at: The current time.
         hosts: Host constraints of the submitted stream jobs.
+        intents: The stored hardware intents.
         symmetric: Whether to respect the disk anti-affinity of pods that are already running.
         static: Whether the terms go into the manifest, and so must not depend on free disks or the ranking of nodes.
 
@@ -75,7 +77,9 @@ def evaluate_manifest(
     )
     view = view.with_input(StreamJobRules(hosts or {}))
     pod_namespace = namespace or manifest.namespace
-    request = build_request(manifest.pod, record, view, namespace=pod_namespace, cluster=cluster, policy=policy)
+    request = build_request(
+        manifest.pod, record, view, namespace=pod_namespace, cluster=cluster, policy=policy, intents=intents
+    )
     if static:
         request = replace(request, static=True)
     elif len(snapshot["disks"]):
@@ -122,12 +126,6 @@ def format_recommendation(recommendation: Recommendation) -> str:
 
 def _summarize_reason(reason: Reason) -> str:
     return summarize_evidence(reason.evidence) if reason.evidence else reason.sentence
-
-
-def list_further_notes(outlook: Outlook) -> list[str]:
-    """Return the risks and the unchecked matters that are not the reason for the answer."""
-    notes = [*(risk.text for risk in outlook.risks), *outlook.unchecked, *outlook.notes]
-    return [note for note in notes if note not in outlook.reason]
 
 
 def tabulate_nodes(nodes: Sequence[RankedNode], max_risks: int = _MAX_NAMES) -> dict[str, list[str]]:

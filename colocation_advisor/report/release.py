@@ -50,7 +50,7 @@ def outline_release(outlooks: Sequence[Outlook], unchecked: Sequence[UncheckedOb
     if notes := list(_outline_notes(outlooks, unchecked)):
         sections.append(Section("Notes", notes))
     if any(outlook.patch for outlook in outlooks):
-        hint = Paragraph("Add -o kustomize to get the changes to the release as a patch.", is_quiet=True)
+        hint = Paragraph("colocate recommend -o kustomize prints these changes as a patch.", is_quiet=True)
         sections.append(Section("", [hint]))
     return _shorten_names(Outline(_write_headline(outlooks, unchecked), sections))
 

@@ -51,10 +51,10 @@ class Selection:
         """Return the findings of the period. A namespace's accounts hold only what its own workloads lost."""
         period = self.period
         findings = published.read_findings(self.snapshot, self.cluster, period, with_neighbours=with_neighbours)
-        if self.is_restricted:  # See `restrict_snapshot`.
+        if self.namespace:  # See `select_namespace`.
             saved = published.read_plan(self.snapshot, self.cluster) or Findings()
             findings = add_problems(findings.with_causes(saved.all_causes))
-        elif period and self.namespace:
+        if period and self.namespace and not self.is_restricted:
             own_loss = self.namespace.select_rows(self.snapshot["hourly_loss"], "victim")
             own = add_harm(Findings(), own_loss.drop_columns(["cluster"]), period)
             findings = replace(findings, lost_time=own.lost_time, waiting=own.waiting)
@@ -103,15 +103,15 @@ def build_selection(
     length: timedelta = DAY,
 ) -> Selection:
     """Select a range, or else the last `length` of the data. Raise `BadInput` if the range precedes the history."""
-    # The period must not date the incidents of other namespaces.
-    history = select_harm(snapshot, namespace) if namespace else snapshot
+    # A team's period must not date the incidents of other namespaces.
+    history = select_harm(snapshot, namespace) if namespace and is_restricted else snapshot
     recent = published.find_recent_period(history, cluster, length)
     period = _fit_to_history(time_range, history, cluster) if time_range else recent
     trained = published.find_data_end(snapshot, cluster)
     if namespace and is_restricted:
         snapshot = restrict_snapshot(snapshot, namespace, period)
     elif namespace:
-        snapshot = select_namespace(snapshot, namespace)
+        snapshot = select_namespace(snapshot, namespace, period)
     return Selection(
         snapshot=snapshot,
         cluster=cluster,

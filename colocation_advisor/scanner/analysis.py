@@ -223,7 +223,7 @@ def _analyze(
     plots = build_plots(store, CLUSTER, period, findings.slowdowns[:MAX_PLOTS])
     reported_pairs = pairs.loc[[is_reported(name) for name in pairs["victim"]]]
     node_map = store.read(lambda con: read_node_map(con, CLUSTER, findings, memory_bytes=history.node_memory))
-    return ScanResult(findings, history.source, plots, windows, reported_pairs, evidence.loss, node_map)
+    return ScanResult(findings, history.source, plots, windows, reported_pairs, evidence.loss, node_map, calls)
 
 
 def _list_causes(analysis: WindowAnalysis) -> list[KnownCause]:

@@ -11,7 +11,7 @@ from diagnosis.findings.node_map import NodeMap
 from diagnosis.findings.pair_plots import PairPlot
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import HOURLY_LOSS
-from pipeline.schemas import WINDOWS
+from pipeline.schemas import CALLS, WINDOWS
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +26,7 @@ class ScanResult:
         pairs: The rows of the pair table whose victims are reported.
         loss: The rows of `HOURLY_LOSS` of all victims.
         node_map: The pods of the worst nodes.
+        calls: The analysed rows of `pipeline.schemas.CALLS`.
     """
 
     findings: Findings
@@ -35,6 +36,7 @@ class ScanResult:
     pairs: pd.DataFrame = field(default_factory=pd.DataFrame)
     loss: pa.Table = field(default_factory=HOURLY_LOSS.empty_table)
     node_map: NodeMap | None = None
+    calls: pa.Table = field(default_factory=CALLS.empty_table)
 
     def to_html(self) -> str:
         """Render the self-contained report."""

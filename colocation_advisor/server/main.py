@@ -232,11 +232,10 @@ class Worker:
             get_trials=self._trial_statuses,
             decisions=decisions.DecisionReader(self._decision_log, self.decision_queue),
             explain=partial(explain, settings, timeout=STORE_TIMEOUT),
-            recommend=partial(self._recommend, advisor),
         )
         starting_until = 0.0 if settings.replica.writer is None else time.monotonic() + _FIRST_SNAPSHOT_TIMEOUT_S
         return [
-            recommendations.create_router(backend.recommend),
+            recommendations.create_router(partial(self._recommend, advisor)),
             tables.create_router(self._snapshot, clusters, self._directory, settings),
             decisions.create_router(backend.decisions, self._snapshot, clusters),
             sources.create_router(backend.get_sources),

@@ -36,7 +36,8 @@ class ReadQueueMiddleware:
         """Handle one request."""
         path = scope["path"]
         is_exempt = is_public(path) or path == "/metrics" or path.startswith(REPLICATION_PREFIX)
-        if is_exempt or scope["method"] not in ("GET", "HEAD"):
+        is_read = scope["method"] in ("GET", "HEAD") or path == "/v1/pages/recommendations"
+        if is_exempt or not is_read:
             await self._app(scope, receive, send)
             return
         user = scope[USER]

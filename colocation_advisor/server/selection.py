@@ -10,6 +10,7 @@ from typing import Final
 
 from litestar.exceptions import PermissionDeniedException
 
+from colocation_advisor.report.pair_evidence import list_namespaces
 from colocation_advisor.report.selection import Selection, build_selection, complete_range
 from colocation_advisor.server.auth import GRANTED_NAMESPACE
 from diagnosis.findings.harm import rank_urgency
@@ -34,19 +35,23 @@ NAMESPACE_PARAMETER: Final = {"namespace": "Only what concerns this Kubernetes n
 def select(request: HttpRequest, snapshot: Snapshot, settings: Settings, *, prefers_worst: bool = False) -> Selection:
     """Apply a request's access and parameters. Raise `BadInput` for an unknown cluster or an unusable range.
 
-    With `prefers_worst`, an operator who names no cluster or namespace gets the cluster with the worst problem.
+    With `prefers_worst`, an operator who names no cluster gets the one with the worst problem, among those that have
+    the namespace.
     """
     query = dict(request.query_params.items())
     granted = read_granted_namespace(request)
+    name = granted or query.get("namespace", "").strip()
     if granted:
         cluster = client_factories.ServedCluster.from_settings(settings).name  # Never one that was only imported.
         if query.get("cluster", cluster) != cluster:
             raise PermissionDeniedException("a RoleBinding grants access only to the cluster that has it")
     else:
         cluster = select_cluster(query.get("cluster"), snapshot, settings) or snapshot.clusters[0]
-        if prefers_worst and len(snapshot.clusters) > 1 and not (query.get("cluster") or query.get("namespace")):
-            cluster = max(dict.fromkeys([cluster, *snapshot.clusters]), key=partial(_rank_cluster, snapshot))
-    name = granted or query.get("namespace")
+        if prefers_worst and len(snapshot.clusters) > 1 and not query.get("cluster"):
+            candidates = list(dict.fromkeys([cluster, *snapshot.clusters]))
+            if name:
+                candidates = [each for each in candidates if name in list_namespaces(snapshot, each)]
+            cluster = max(candidates, key=partial(_rank_cluster, snapshot), default=cluster)
     namespace = Namespace(snapshot, cluster, name, is_strict=bool(granted)) if name else None
     return build_selection(snapshot, cluster, namespace, parse_range(query), is_restricted=bool(granted))
 

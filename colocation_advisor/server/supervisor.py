@@ -186,9 +186,10 @@ class _Supervisor:
         self._status_writer.set_damage(kept, unusable)
 
     def _read_outcomes_and_gaps(self) -> None:
-        outcomes, missing = Store(self._store.path, _STORE_TIMEOUT).read(
-            lambda con: (decisions.summarize_outcomes(con), gaps.summarize_gaps(con))
+        outcomes, missing, health = Store(self._store.path, _STORE_TIMEOUT).read(
+            lambda con: (decisions.summarize_outcomes(con), gaps.summarize_gaps(con), queries.read_source_health(con))
         )
+        self._status_writer.set_source_health(health_from_table(health))  # Another process may have collected.
         self._status_writer.set_gaps(missing)
         self._status_writer.set_outcomes([status_files.OutcomeStatus(**row) for row in outcomes.to_pylist()])
 

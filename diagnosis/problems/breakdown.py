@@ -28,12 +28,12 @@ from diagnosis.problems.titles import describe_fact, describe_harm, describe_ori
 from featurestore.arrow_conversion import to_frame
 from featurestore.incidents.history import loss as incident_loss
 from featurestore.incidents.history.occurrences import select_period, select_victims
+from featurestore.loss.traffic import MIN_SLOWDOWN
 from featurestore.records.causes import CAUSES, Cause, IncidentCause
 from featurestore.records.finding_parts import (
     ActionKind,
     Breakdown,
     CauseShare,
-    FindingState,
     Harm,
     Severity,
     Suspect,
@@ -120,10 +120,10 @@ def explain_range(
     steady_costs = measured.measure_steady_costs()
     steady = {each.id for each in in_list.values() if is_only_estimated(each) and not _had_parted(each, period)}
     steady |= {each.id for each in in_list.values() if each.subject in steady_costs and each.slowdown is not None}
-    harmful = [each for each in rated.all_causes if each.harm.has_loss or each.id in steady]
-    harmful = [_limit_rating(each, own[each.id]) for each in harmful]
+    harmful = [each for each in rated.all_causes if _has_harm(each.harm, measured) or each.id in steady]
+    harmful = [_limit_duration(_limit_rating(each, own[each.id]), measured) for each in harmful]
     answer = replace(
-        rated.with_causes([_rewind_state(each, period.until) for each in harmful]),
+        rated.with_causes(harmful),
         workload=workload,
         is_past=is_past(period.until),
         plan_as_of=trained,
@@ -145,6 +145,13 @@ def explain_range(
     return replace(answer, breakdown=breakdown)
 
 
+def _has_harm(harm: Harm, measured: MeasuredRange) -> bool:
+    """A stored row can date some harm into a range in which the measured latency shows none."""
+    if measured.mean_s is None:
+        return harm.has_loss
+    return harm.is_disruptive or bool(harm.request_s or harm.wait_s)
+
+
 def _had_parted(finding: Finding, period: Period) -> bool:
     """Return whether the two sides of a finding last shared a node before a range."""
     return isinstance(finding, NoisyNeighbour) and finding.last_met is not None and finding.last_met < period.since
@@ -159,7 +166,10 @@ def _select_problems(
         if measured.mean_s is None and finding.harm.wait_s:
             return True
         is_delayed = bool(finding.request_s) and (finding.impact or 0.0) >= IMPACT.info
-        is_felt = is_delayed or finding.severity is not Severity.INFO
+        # Its severity can rest on a slow tail at other times, so the range itself must show a rise.
+        usual_s, slow_s = (finding.worst_times and finding.worst_times.latency_s) or (0.0, 0.0)
+        has_risen = slow_s > (1 + MIN_SLOWDOWN) * usual_s or bool(finding.harm.wait_s)
+        is_felt = is_delayed or (has_risen and finding.severity is not Severity.INFO)
         return not finding.is_background and (is_felt or finding.id in steady)
 
     costs = _sum_by_problem(answer.all_causes)
@@ -257,6 +267,15 @@ def _limit_rating(finding: Finding, in_list: Finding) -> Finding:
         impact=finding.impact and min(finding.impact, in_list.impact or finding.impact),
         is_background=finding.is_background or in_list.is_background,
     )
+
+
+def _limit_duration(finding: Finding, measured: MeasuredRange) -> Finding:
+    """Let no harm outlast the range, which can cut its first and its last minute."""
+    times = finding.worst_times
+    if times is None or times.seconds is None:
+        return finding
+    lengths_s = [(each.until - each.since).total_seconds() for each in (measured.period, measured.measured)]
+    return replace(finding, worst_times=replace(times, seconds=min(times.seconds, *lengths_s)))
 
 
 def _cut_loss(loss: pa.Table, incidents: Sequence[Incident], measured: MeasuredRange) -> pd.DataFrame:
@@ -490,12 +509,3 @@ def _describe_latency(measured: MeasuredRange, reason: str) -> str:
     if reason:
         return f"{comparison}, and some requests were delayed, {reason}"
     return f"was not notably slower: it {comparison}"
-
-
-def _rewind_state(finding: Finding, until: datetime) -> Finding:
-    """Return a finding that did harm in a range as it was at the end. What needs an action stays as it is now."""
-    if finding.harm.last_seen and finding.last_seen and finding.last_seen > until:
-        finding = replace(finding, last_seen=min(finding.harm.last_seen, until))
-    if finding.since and finding.since >= until:
-        return replace(finding, state=FindingState.ACTIVE, since=finding.first_seen)
-    return finding

@@ -22,6 +22,7 @@ from featurestore.arrow_conversion import decode_dictionaries, to_floats, to_fra
 from featurestore.loss.calls import QUESTION_Z, CallGraph
 from featurestore.loss.traffic import MIN_SLOWDOWN, Measurements, share_of
 from featurestore.loss.usual_level import REACH
+from featurestore.numeric.minutes import to_minute
 from featurestore.records.finding_parts import Fact, SlowRevision, TimeChart
 from featurestore.records.findings import UNKNOWN_BACKEND, Findings, SlowRollout, Subject
 from featurestore.records.hourly_loss import SERVICES, floor_hour, join_rows
@@ -145,13 +146,16 @@ class MeasuredRange:
         self.notes: list[str] = []
         self._traits = {"kernel": history.kernels}
         end_s = to_micros(history.windows["time"]) / 1e6 + to_floats(history.windows["seconds"])
-        windows = history.windows.filter(end_s <= period.until.timestamp())
+        # Sums are kept by minute, so a window in the range's first minute would count even if it ended before it.
+        is_cut_off = (end_s > 60 * to_minute(period.since)) & (end_s <= period.since.timestamp())
+        windows = history.windows.filter((end_s <= period.until.timestamp()) & ~is_cut_off)
         if not pc.any(pc.is_in(windows["workload"], pa.array([workload]))).as_py():
             self.notes.append(_NO_REQUESTS)
             return
         rollouts = [each for each in findings.other_causes if isinstance(each, SlowRollout)]
         revisions = [revision for rollout in rollouts for revision in rollout.revisions]
-        graph = CallGraph(history.calls.filter(pc.field("time") <= pc.max(windows["time"])))
+        calls = history.calls.filter(~pc.field("time").isin(history.windows["time"].filter(is_cut_off).unique()))
+        graph = CallGraph(calls.filter(pc.field("time") <= pc.max(windows["time"])))
         for service, callees in divide_delays(Measurements(windows), graph, [workload], loss, revisions, QUESTION_Z):
             self._callees = callees
             if service.name == workload:

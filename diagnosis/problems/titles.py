@@ -189,7 +189,7 @@ def describe_problem_effect(finding: Finding) -> str:
     times = finding.worst_times
     if times is None or finding.is_solved or not harm.has_loss:
         return describe_effect(finding)
-    if times.latency_s and times.seconds:
+    if times.latency_s and times.seconds and _differ(*times.latency_s):
         delay = f"{format_duration_change(*times.latency_s)} for {format_duration(times.seconds)}"
     elif times.seconds and harm.wait and not harm.latency_s:
         delay = f"{_describe_delay(harm)} for {format_duration(times.seconds)}"
@@ -346,7 +346,8 @@ def _list_disruptions(harm: Harm) -> Iterator[str]:
 
 
 def _describe_delay(harm: Harm) -> str:
-    if harm.latency_s and harm.usual_latency_s:
+    # Two latencies that round to the same figure say less than the total.
+    if harm.latency_s and harm.usual_latency_s and _differ(harm.usual_latency_s, harm.latency_s):
         change = format_duration_change(harm.usual_latency_s, harm.latency_s)
         return (
             change if harm.request_share is None else f"{change} for {format_share(harm.request_share)} of requests"
@@ -359,6 +360,10 @@ def _describe_delay(harm: Harm) -> str:
     if harm.wait_s:
         return f"waited for {format_lost(harm.wait_s)}"
     return f"{format_share(harm.slowdown)} slower" if harm.slowdown else ""
+
+
+def _differ(usual_s: float, slow_s: float) -> bool:
+    return format_duration(usual_s) != format_duration(slow_s)
 
 
 def describe_size(finding: Finding) -> str:

@@ -24,6 +24,7 @@ from diagnosis.findings.acceptance import identify_acceptance
 from diagnosis.findings.harm import add_harm
 from diagnosis.findings.pair_plots import PairPlot, Series
 from diagnosis.findings.ranking import rank_findings
+from diagnosis.place.dependencies import group_callers
 from diagnosis.problems import published
 from diagnosis.problems.grouping import join_findings
 from diagnosis.team_access import visible_fields
@@ -44,6 +45,7 @@ from featurestore.records.findings import (
     SlowReplica,
     Subject,
 )
+from featurestore.records.hourly_loss import Remainder
 from featurestore.records.incidents import (
     NO_POD,
     OTHER_PODS,
@@ -184,10 +186,15 @@ class Namespace:
 
 
 def select_harm(snapshot: Snapshot, namespace: Namespace) -> Snapshot:
-    """Keep the losses and incidents that involve a namespace, and leave the other tables as they are."""
+    """Keep the losses and incidents that involve a namespace, and leave the other tables as they are.
+
+    The gaps and all traffic stay too, so that the data has the same start and end as that of the cluster.
+    """
     cluster = namespace.cluster
-    gaps = snapshot["hourly_loss"].filter((pc.field("source") == "gaps") & (pc.field("cluster") == cluster))
-    loss = pa.concat_tables([namespace.select_rows(snapshot["hourly_loss"], *_ROLES), gaps])
+    loss = snapshot["hourly_loss"]
+    is_shared = (pc.field("source") == "gaps") | (pc.field("cause") == Remainder.TRAFFIC.value)
+    shared = loss.filter(is_shared & (pc.field("cluster") == cluster))
+    loss = pa.concat_tables([namespace.select_rows(loss, *_ROLES).filter(~is_shared), shared])
     incidents = []
     for incident in published.read_incidents(snapshot, cluster):
         victims = [victim.workload for victim in incident.victims]
@@ -197,16 +204,32 @@ def select_harm(snapshot: Snapshot, namespace: Namespace) -> Snapshot:
     return dataclasses.replace(snapshot, tables={**snapshot.tables, **tables})
 
 
-def select_namespace(snapshot: Snapshot, namespace: Namespace) -> Snapshot:
-    """Keep the workloads, findings, losses and incidents that involve a namespace. This hides nothing."""
+def select_namespace(snapshot: Snapshot, namespace: Namespace, period: Period | None = None) -> Snapshot:
+    """Keep the workloads, findings, losses and incidents that involve a namespace. This hides nothing.
+
+    The saved findings get their harm in the `period` first, because that depends on rows that are then left out.
+    """
     cluster = namespace.cluster
     tables = {name: namespace.select_rows(snapshot[name], column) for name, column in _WORKLOAD_TABLES.items()}
     tables |= {name: namespace.select_rows(snapshot[name], *_ROLES) for name in ("pairs", "pair_plots")}
     findings = published.read_plan(snapshot, cluster) or published.rank_model(snapshot, cluster)
+    if period:
+        findings = _add_own_harm(findings, published.read_loss(snapshot, cluster, period), period, namespace)
     assessed = tables["workload_summaries"]["assessed"].to_pylist()
     findings = replace(_select_findings(findings, namespace), workloads=len(assessed), assessed=assessed.count(True))
     tables["plans"] = _encode_findings(cluster, findings)
     return dataclasses.replace(snapshot, tables={**select_harm(snapshot, namespace).tables, **tables})
+
+
+def _add_own_harm(findings: Findings, loss: pa.Table, period: Period, namespace: Namespace) -> Findings:
+    """Apply `add_harm` to all findings of the victims in a namespace's findings, and of their callers."""
+    selected = _select_findings(findings, namespace).all_causes
+    callers = group_callers(findings)
+    victims = {each.victim for finding in selected for each in (finding, *callers.get(finding.id, ()))}
+    loss = loss.filter(pc.field("victim").isin(pa.array(victims, pa.string())))
+    return add_harm(
+        findings.with_causes([each for each in findings.all_causes if each.victim in victims]), loss, period
+    )
 
 
 def restrict_snapshot(snapshot: Snapshot, namespace: Namespace, period: Period | None = None) -> Snapshot:
@@ -215,7 +238,8 @@ def restrict_snapshot(snapshot: Snapshot, namespace: Namespace, period: Period |
     Its saved findings have their harm in the period, because it lacks the hourly loss from which to compute that.
     """
     cluster = namespace.cluster
-    selected = select_namespace(snapshot, namespace)
+    period = period or published.find_recent_period(select_harm(snapshot, namespace), cluster)
+    selected = select_namespace(snapshot, namespace, period)
     findings = published.read_plan(selected, cluster) or Findings()
     findings, loss = hide_callees(findings, selected["hourly_loss"], partial(disguise, snapshot))
     selected = dataclasses.replace(selected, tables={**selected.tables, "hourly_loss": loss})
@@ -233,8 +257,10 @@ def restrict_snapshot(snapshot: Snapshot, namespace: Namespace, period: Period |
     tables["pair_plots"] = view.rename_rows(pa.Table.from_pylist(plots, TABLES["pair_plots"]))
     visible_incidents = list(map(view.show_incident, incidents))
     tables["incidents"] = _encode_incidents(cluster, visible_incidents)
-    if period := period or published.find_recent_period(select_harm(snapshot, namespace), cluster):
-        findings = add_harm(findings, published.read_loss(selected, cluster, period), period)
+    if period:  # `hide_callees` has merged findings of the team's own victims.
+        summed = add_harm(findings, published.read_loss(selected, cluster, period), period).all_causes
+        foreign = {each.id: each for each in findings.all_causes if not namespace.owns(each.victim)}
+        findings = findings.with_causes([foreign.get(each.id, each) for each in summed])
     findings = view.show_findings(findings)
     background = {finding.id for finding in findings.all_causes if finding.is_background}
     tables["plans"] = _encode_findings(cluster, join_findings(findings, visible_incidents, background))

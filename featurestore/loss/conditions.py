@@ -70,7 +70,7 @@ class Conditions:
     def replicas(self) -> Level:
         """The number of its pods."""
         pod_s = self._traffic.pod_s
-        return self._traffic.compare(pod_s, np.where(pod_s > 0, 60.0, 0.0))
+        return self._traffic.compare(pod_s, np.where(pod_s > 0, self._traffic.clock.covered_s, 0.0))
 
     @cached_property
     def request_rate(self) -> Level:

@@ -95,6 +95,7 @@ class Clock:
         count: The number of minutes.
         hours: The start of each hour in epoch seconds.
         window_minutes: The length of the longest window.
+        covered_s: The seconds of each minute that have windows. A range or the end of the data can cut a minute.
     """
 
     def __init__(self, windows: pa.Table) -> None:
@@ -106,6 +107,11 @@ class Clock:
         self.count = n_hours * MINUTES_PER_HOUR
         self.hours = 60.0 * self.first + 3600.0 * np.arange(n_hours)
         self.window_minutes = max(round(seconds.max() / 60), 1)
+        is_short = seconds < 60
+        ends_s, first_rows = np.unique(end_s[is_short], return_index=True)
+        lengths_s = seconds[is_short][first_rows]
+        of_short_windows = self.sum(self.spread(ends_s - lengths_s, lengths_s), lengths_s)
+        self.covered_s: Floats = np.where(of_short_windows > 0, np.minimum(of_short_windows, 60.0), 60.0)
 
     def spread(self, start_s: Floats, seconds: Floats) -> MinuteShares:
         """Divide each of some periods equally among its minutes."""

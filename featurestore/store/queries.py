@@ -255,7 +255,7 @@ def read_source_health(con: DuckDBPyConnection) -> pa.Table:
     """Return the collection status of each data source, with one row per cluster and source.
 
     ``watermark`` is the time up to which every part of the source has been collected. ``last_attempt``, ``outcome``,
-    ``rows`` and ``refused`` (rejected rows) describe the latest run. The totals cover all retained runs.
+    ``message``, ``rows`` and ``refused`` (rejected rows) describe the latest run. The totals cover all retained runs.
     """
     return query_arrow(
         con,
@@ -264,7 +264,7 @@ def read_source_health(con: DuckDBPyConnection) -> pa.Table:
             SELECT cluster, source,
                 max(finished) FILTER (outcome <> 'failed') AS last_success,
                 max(finished) AS last_attempt,
-                arg_max(struct_pack(outcome, reason, "rows", refused), (finished, started)) AS run,
+                arg_max(struct_pack(outcome, reason, message, "rows", refused), (finished, started)) AS run,
                 sum("rows")::BIGINT AS rows_total,
                 count(*) FILTER (outcome <> 'ok') AS errors_total
             FROM runs GROUP BY cluster, source
@@ -272,7 +272,8 @@ def read_source_health(con: DuckDBPyConnection) -> pa.Table:
         SELECT coalesce(last.cluster, marks.cluster) AS cluster, coalesce(last.source, marks.source) AS source,
             last_success, last_attempt, coalesce(run.outcome, '') AS outcome, coalesce(run.reason, '') AS reason,
             coalesce(run."rows", 0)::BIGINT AS "rows", coalesce(run.refused, 0)::BIGINT AS refused, watermark,
-            coalesce(rows_total, 0)::BIGINT AS rows_total, coalesce(errors_total, 0)::BIGINT AS errors_total
+            coalesce(rows_total, 0)::BIGINT AS rows_total, coalesce(errors_total, 0)::BIGINT AS errors_total,
+            coalesce(run.message, '') AS message
         FROM last FULL JOIN marks ON marks.cluster = last.cluster AND marks.source = last.source ORDER BY 1, 2
         """,
     )

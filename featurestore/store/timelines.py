@@ -80,7 +80,7 @@ GROUP BY layer, point ORDER BY min(rank)
 """
 _EXCESSES = """
 SELECT DISTINCT ON (workload) workload, amount, request FROM pods WHERE amount > request
-ORDER BY amount - request DESC LIMIT $layers
+ORDER BY amount - request DESC
 """
 _LATENCY = """
 SELECT floor((epoch("time") - $since) / $step)::INTEGER AS point, sum(latency_sum_s) / sum(requests)
@@ -148,7 +148,7 @@ class Usage:
         layers: A node's mean usage by workload, or the peak usage of a workload's busiest pod. Empty if unmeasured.
         request: The request of all the node's pods, or of that pod.
         ceiling: The node's capacity, or that pod's limit.
-        excesses: The workloads whose pods exceeded their requests most on a node, with that usage and request.
+        excesses: The workloads whose pods exceeded their requests on a node, with that usage and request, most first.
         rollouts: A workload's rollouts.
     """
 
@@ -223,7 +223,7 @@ def read_usage(
             largest = scope | {"layers": MAX_LAYERS}
             request, capacity = _split_columns(con.execute(pods + _NODE_TOTALS, scope).fetchall(), times, 2)
             layers = _spread(con.execute(pods + _NODE_LAYERS, largest).fetchall(), times)
-            excesses = con.execute(pods + _EXCESSES, largest).fetchall()
+            excesses = con.execute(pods + _EXCESSES, scope).fetchall()
             result[resource] = Usage(times, layers, request, capacity, excesses)
         else:
             rows = con.execute(pods + _BUSIEST_POD, scope).fetchall()

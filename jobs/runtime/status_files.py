@@ -34,7 +34,10 @@ class JobStatus(msgspec.Struct):
 
 
 class SourceHealth(msgspec.Struct, frozen=True):
-    """Health of one data source of one cluster. Times are epoch seconds, or None for never."""
+    """Health of one data source of one cluster. Times are epoch seconds, or None for never.
+
+    Only the store has the `message` of the last run. A snapshot does not.
+    """
 
     cluster: str
     source: str
@@ -46,6 +49,7 @@ class SourceHealth(msgspec.Struct, frozen=True):
     watermark: float | None
     rows_total: int
     errors_total: int
+    message: str = ""
 
 
 class WatchStatus(msgspec.Struct, frozen=True):
@@ -160,6 +164,7 @@ def health_from_table(table: pa.Table) -> list[SourceHealth]:
             _epoch_seconds(row["watermark"]),
             row["rows_total"] or 0,
             row["errors_total"] or 0,
+            row.get("message", ""),
         )
         for row in table.to_pylist()
     ]

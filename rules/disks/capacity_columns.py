@@ -1,6 +1,6 @@
 """The free space on all drives (AvailableCapacity objects) as NumPy columns, for filtering all nodes at once."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -54,7 +54,7 @@ class CapacityColumns:
         node: Node index of each row.
         shared_bytes: Unreserved bytes available to a volume in a volume group.
         whole_bytes: Unreserved bytes available to a volume that takes the whole drive.
-        suspended: Whether the driver accepts no new volumes on the drive.
+        suspended: Whether the drive is offline, or the driver accepts no new volumes on it.
         taint: Dedication taint, or "".
         holder: Applications on the drive, as in `Inventory.holders`.
         media: Storage class.
@@ -93,10 +93,12 @@ def build_columns(
     node_of: Callable[[Capacity], str],
     free_space: Callable[[str], tuple[int, int]],
     holders: Mapping[str, frozenset[str]],
+    offline: Collection[str],
 ) -> CapacityColumns:
     """Convert sorted capacities to columns.
 
     `free_space` takes a capacity's name, and returns the bytes available in a volume group and as a whole drive.
+    `offline` has the names of the capacities whose drives are offline.
     """
     nodes: dict[str, int] = {}
     free = np.array([free_space(capacity.name) for capacity in ranked], dtype=np.int64).reshape(len(ranked), 2)
@@ -109,7 +111,7 @@ def build_columns(
         nodes=nodes,
         shared_bytes=free[:, 0],
         whole_bytes=free[:, 1],
-        suspended=np.array([taints.is_suspended(capacity) for capacity in ranked], dtype=np.bool_),
+        suspended=np.array([taints.is_suspended(each) or each.name in offline for each in ranked], dtype=np.bool_),
         taint=DictionaryColumn.encode(map(taints.taint_of, ranked)),
         holder=DictionaryColumn.encode(holders.get(capacity.name, no_holders) for capacity in ranked),
         media=DictionaryColumn.encode(capacity.storage_class for capacity in ranked),

@@ -171,6 +171,7 @@ def build_inventory(objects: DiskObjects) -> Inventory:
         booked = bookings.get(name, ())
         return free_bytes(capacity, booked, shared=True), free_bytes(capacity, booked, shared=False)
 
+    offline = {each.name for drive in objects.drives if drive.is_offline for each in by_drive.get(drive.uuid, ())}
     by_reservation: dict[str, list[str]] = {}
     for name, booked in bookings.items():
         for booking in booked:
@@ -203,6 +204,7 @@ def build_inventory(objects: DiskObjects) -> Inventory:
             lambda capacity: names.get(capacity.csi_node, capacity.csi_node),
             free_space,
             holders,
+            offline,
         ),
     )
 

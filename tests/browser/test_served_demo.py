@@ -11,6 +11,7 @@ import re
 import shutil
 import time
 from collections.abc import Iterator
+from datetime import datetime, timedelta
 from itertools import count
 from pathlib import Path
 
@@ -21,6 +22,7 @@ import yaml
 from playwright.sync_api import Browser, expect
 from prometheus_client.parser import text_string_to_metric_families
 
+from colocation_advisor.cli import main
 from colocation_advisor.demo import example_inputs
 from colocation_advisor.demo.fix_story import load_fix_story
 from colocation_advisor.server.metrics.exposition import CONTENT_TYPE, MetricsExporter
@@ -44,7 +46,7 @@ from tools.docgen import metrics
 
 pytestmark = [needs_chromium, needs_prometheus, pytest.mark.slow]
 
-CLUSTERS = ["after-fix", "before-fix", "functions", "services"]
+CLUSTERS = ["after-fix", "before-fix", "calls", "functions", "services"]
 DOCUMENTS = {name.removesuffix(".json"): json.loads(text) for name, text in documents().items()}
 
 #: The demo runs no schedule, and its recording has no pressure, and no disk series for that column of the profiles.
@@ -175,6 +177,27 @@ def test_the_overview_has_the_sentences_of_the_terminal(demo: Demo) -> None:
         sentences = re.findall('(?:<h1|class="sentence")>([^<]+)', page)
         assert len(sentences) == 3
         assert [each for each in sentences if each not in " ".join(demo.output.split())] == []
+
+
+@pytest.mark.parametrize(("cluster", "namespace"), [("services", "batch"), ("calls", "reports"), ("calls", "shop")])
+def test_a_namespace_selects_findings_and_changes_none(demo: Demo, cluster: str, namespace: str) -> None:
+    whole, selected = (
+        httpx.get(f"{demo.url}/v1/findings?cluster={cluster}&namespace={name}", timeout=60).json()
+        for name in ("", namespace)
+    )
+    by_id = {each["id"]: each for each in whole["findings"] + whole["other_causes"]}
+    findings = selected["findings"] + selected["other_causes"]
+    assert findings == [by_id[each["id"]] for each in findings] != []
+
+
+def test_an_alert_gives_the_size_of_the_headline(demo: Demo) -> None:
+    report = httpx.get(f"{demo.url}/v1/findings?cluster=services", timeout=60).json()
+    families = text_string_to_metric_families(httpx.get(f"{demo.url}/metrics", timeout=60).text)
+    alerts = [each.labels for family in families if family.name == "colocation_alert" for each in family.samples]
+    sizes = [each["summary"].partition(": ")[2] for each in alerts if each["cluster"] == "services"]
+    assert sizes
+    for size in sizes:
+        assert " → " in size and any(size in problem["title"] for problem in report["problems"])
 
 
 def test_the_proof_agrees_with_the_incident_and_with_the_clients(demo: Demo) -> None:
@@ -350,14 +373,130 @@ def test_form_recommends_or_names_the_error_and_decisions_have_reasons(demo: Dem
     page.goto(f"{demo.url}/ui/placement")
     page.click("#recommend button")
     expect(page.locator("#answer")).to_contain_text("podAntiAffinity")
-    expect(page.locator("#answer h3")).to_contain_text("Risky platform/")
+    expect(page.locator("#answer h3")).to_contain_text("Risky: platform/")
     assert tab.violations() == []
     page.fill("#manifest", "a: b: c")
     page.click("#recommend button")
-    expect(page.locator("#answer [role=alert]")).to_contain_text("neither JSON nor YAML")
+    expect(page.locator("#answer [role=alert]")).to_contain_text("line 1: not YAML or JSON")
     page.get_by_role("link", name="patched").first.click()
     expect(page.locator("#content h1")).to_contain_text("Decision for platform/")
     assert tab.violations() == []
+
+
+DEPLOYMENT = """\
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: meilisearch}
+spec:
+  replicas: 1
+  selector: {matchLabels: &labels {app: meilisearch}}
+  template:
+    metadata: {labels: *labels}
+    spec:
+      containers: [{name: main, resources: {requests: {cpu: 10m}}}]
+"""
+TOO_LARGE = DEPLOYMENT.replace("meilisearch", "large").replace("10m", "8")
+#: A manifest, the selected namespace, and a part of the answer.
+MANIFESTS = {
+    "anchor": (DEPLOYMENT, "", "Yes: the release fits"),
+    "namespace": (DEPLOYMENT, "platform", "Risky: platform/"),
+    "no kind": (TOO_LARGE.replace("kind: Deployment\n", ""), "", "no kind"),
+    "indent": (DEPLOYMENT.replace("  selector", " selector"), "", "line 6"),
+    "tab": (DEPLOYMENT.replace("  replicas", "\treplicas"), "", "line 5"),
+    "template": (DEPLOYMENT.replace("replicas: 1", "replicas: {{ .Values.replicas }}"), "", "line 5"),
+    "no containers": (TOO_LARGE.replace("containers", "container"), "", "containers is missing"),
+    "operator": (
+        f"{DEPLOYMENT}---\n{{apiVersion: db.example/v1, kind: Store}}",
+        "",
+        "Not checked: 1 custom resource",
+    ),
+    "second too large": (f"{DEPLOYMENT}---\n{TOO_LARGE}", "platform", "No: 1 of 2 workloads does not fit"),
+}
+
+
+@pytest.mark.parametrize("name", MANIFESTS)
+def test_the_form_answers_as_the_command_does(
+    demo: Demo, tab: BrowserTab, name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    manifest, namespace, expected = MANIFESTS[name]
+    tab.page.goto(f"{demo.url}/ui/placement?namespace={namespace}")
+    tab.page.fill("#manifest", manifest)
+    tab.page.click("#recommend button")
+    answer = tab.page.locator("#answer :is(h3, [role=alert])")
+    expect(answer).to_contain_text(expected)
+    file = tmp_path / "release.yaml"
+    file.write_text(manifest)
+    options = ["--cluster=services", f"--file={file}", *([f"--namespace={namespace}"] if namespace else [])]
+    main(["--config", str(demo.directory / "colocate.toml"), "recommend", *options])
+    printed = " ".join(" ".join(capsys.readouterr()).split())
+    assert answer.inner_text().removeprefix("Manifest") in printed
+
+
+def open_range(demo: Demo, tab: BrowserTab, path: str, start: datetime, seconds: float) -> None:
+    since, until = (f"{at:%Y-%m-%dT%H:%M:%SZ}" for at in (start, start + timedelta(seconds=seconds)))
+    tab.page.goto(f"{demo.url}/ui/{path}&since={since}&until={until}")
+    tab.wait()
+
+
+def read_end(demo: Demo, cluster: str) -> datetime:
+    report = httpx.get(f"{demo.url}/v1/findings?cluster={cluster}", timeout=60).json()
+    return datetime.fromisoformat(report["until"]).replace(second=0)
+
+
+def test_a_range_that_cuts_its_minutes_shows_the_calls_and_invents_nothing(demo: Demo, tab: BrowserTab) -> None:
+    open_range(
+        demo, tab, "workload?cluster=calls&name=shop/web", read_end(demo, "calls") - timedelta(seconds=210), 111
+    )
+    expect(tab.page.locator("#why table")).to_contain_text("calls to data/postgres")
+    assert "replicas" not in tab.page.inner_text("#why")
+    # Seven windows of 15 s end in the range.
+    expect(tab.page.locator(".entry .sentence").first).to_contain_text(re.compile(r"reports/export.* for 1\.8 min"))
+    assert tab.page.locator(".bars").count() == 0  # They would lack the calls.
+
+
+def test_a_range_before_a_fix_has_the_current_state(demo: Demo, tab: BrowserTab) -> None:
+    path = "workload?cluster=after-fix&name=platform/query"
+    for seconds in (300, 3600):
+        open_range(demo, tab, path, read_end(demo, "after-fix") - timedelta(minutes=9), seconds)
+        expect(tab.page.locator(".entry")).to_have_text([re.compile("Solvedbatch/archiver.*Fixed since.*Proof")])
+
+
+def test_a_short_range_gives_no_advice_for_harm_that_it_does_not_show(demo: Demo, tab: BrowserTab) -> None:
+    for minutes in range(10, 80, 7):
+        start = read_end(demo, "services") - timedelta(minutes=minutes)
+        open_range(demo, tab, f"workload?cluster=services&name={VICTIM}", start, 420)
+        assert not re.search(r"disrupted|\b([\d.]+) → \1 ms", tab.page.inner_text("main")), minutes
+
+
+def test_a_solved_problem_shows_the_proof_of_the_selected_victim(demo: Demo, tab: BrowserTab) -> None:
+    report = httpx.get(f"{demo.url}/v1/findings?cluster=after-fix", timeout=60).json()
+    [web] = [each for each in report["findings"] if each["victim"] == "platform/deployment/web"]
+    [problem] = [each for each in report["problems"] if web["id"] in each["findings"]]
+    tab.page.goto(f"{demo.url}/ui/problem?cluster=after-fix&name={problem['id']}")
+    row = tab.page.get_by_role("region", name="Victims").get_by_role("row").filter(has_text="platform/web")
+    expect(row.locator("[data-label='Last seen']")).to_have_text("before the fix")
+    row.locator("[data-label=Harm] a").click()
+    expect(tab.page.locator(".entry .remedy")).to_have_text(
+        f"Proof for platform/web: {web['receipt']['description']}"
+    )
+
+
+def test_an_unknown_namespace_is_explained_and_a_known_one_selects_its_cluster(demo: Demo, tab: BrowserTab) -> None:
+    page = tab.page
+    for path in ("node?name=node-1&namespace=platfrom", "workloads?cluster=functions&namespace=shop"):
+        page.goto(f"{demo.url}/ui/{path}")
+        expect(page.locator("#content h1")).to_contain_text("No workloads found in the namespace")
+        expect(page.locator("#content .warning")).to_contain_text(re.compile("did you mean .*(platform|openwhisk)"))
+    page.goto(f"{demo.url}/ui/overview?namespace=openwhisk%20")
+    expect(page.locator("#cluster")).to_have_value("functions")
+    expect(page.locator(".entry").first).to_contain_text("shop/thumbnail")
+
+
+def test_the_links_to_a_class_keep_the_search_and_the_order(demo: Demo, tab: BrowserTab) -> None:
+    tab.page.goto(f"{demo.url}/ui/workloads?search=platform/p&table=Profiles&sort=-Workload")
+    tab.page.get_by_role("link", name="sensitive", exact=True).click()
+    expect(tab.page).to_have_url(re.compile("class=sensitive"))
+    expect(tab.page.locator("td:first-child")).to_have_text(["platform/pushgateway", "platform/prometheus"])
 
 
 def test_responses_match_their_schemas(demo: Demo) -> None:

@@ -63,7 +63,7 @@ def test_link_survives_the_sign_in_and_no_script_can_read_the_token(chromium: Br
         page.get_by_role("link", name="Placement").click()
         page.fill("#manifest", "kind: Node")
         page.click("#recommend button")
-        expect(page.locator("#answer")).to_contain_text("no pod or workload")  # A viewer may ask.
+        expect(page.locator("#answer")).to_contain_text("no workload")  # A viewer may ask.
         page.click("#sign-out")
         expect(page.locator("#content")).to_be_empty()
         assert page.context.cookies() == []

@@ -137,3 +137,26 @@ def test_the_page_answers_for_times_in_the_zone_of_the_browser(chromium: Browser
         assert chart["times"][0] == (START + 4 * HOUR).timestamp()
         assert page.locator(".key .mark", has_text="rollout").count() == 2
         assert (tab.errors, tab.violations()) == ([], [])
+
+
+@needs_chromium
+def test_dragging_across_the_chart_asks_about_that_range(chromium: Browser, url: str) -> None:
+    with open_tab(chromium, f"{url}/ui/workload?name=shop/cart") as tab:
+        page = tab.page
+        chart = page.locator(".sets-range .u-over").last
+        chart.scroll_into_view_if_needed()
+        box = chart.bounding_box()
+        # The chart spans six hours, and the Job ran from minute 120 to 132.
+        left, right = (box["x"] + box["width"] * minute / 360 for minute in (105, 150))
+        page.mouse.move(left, box["y"] + box["height"] / 2)
+        page.mouse.down()
+        page.mouse.move(right, box["y"] + box["height"] / 2, steps=5)
+        page.mouse.up()
+        expect(page.locator("#why")).to_contain_text("mainly because of ml/reindex")
+        assert re.fullmatch(r"2026-01-05T12:4\d", page.input_value("#from"))
+        # One replica took 100 ms instead of 20 ms for 7,200 requests.
+        expect(page.locator("[data-label='Total delay']")).to_have_text(["9.6 min"])
+        expect(page.locator(".entry .sentence")).to_contain_text("for 12 min")
+        page.go_back()
+        expect(page.locator("#why")).to_have_count(0)
+        assert tab.errors == []

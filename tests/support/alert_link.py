@@ -52,14 +52,14 @@ def list_alerts(metrics: str, cluster: str) -> list[Alert]:
 
 
 def check_link_leads_to_fix(get: Callable[[str], str], cluster: str) -> None:
-    """Check the page of a cluster's worst alert. `get` returns the server's response for a path."""
+    """Check the page of a cluster's worst alert. `get` returns the server's response to an operator for a path."""
     alert = list_alerts(get("/metrics"), cluster)[0]
     link = alert.link
     assert "<html" in get(link)
 
     content = html.unescape(get(link.replace("/ui/", "/v1/pages/")))
     query = httpx.URL(link).params
-    report = json.loads(get(f"/v1/findings?{query.remove('name')}"))
+    report = json.loads(get(f"/v1/findings?cluster={cluster}"))
     [problem] = [each for each in report["problems"] if f"{each['title']}</h1>" in content]
     assert problem["culprits"] == list(filter(None, [alert.labels.get("aggressor")]))
     by_label = query.set("name", alert.labels["problem"])

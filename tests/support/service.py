@@ -190,10 +190,9 @@ class FakeBackend:
             get_trials=lambda: self.trials,
             decisions=decisions.DecisionReader(decision_log, self),
             explain=explain,
-            recommend=recommend_each,
         )
         routers = [
-            recommendations.create_router(backend.recommend),
+            recommendations.create_router(recommend_each),
             tables.create_router(get_snapshot, configured, self._directory, settings),
             decisions.create_router(backend.decisions, get_snapshot, configured),
             sources.create_router(backend.get_sources),

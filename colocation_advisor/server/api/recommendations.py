@@ -22,7 +22,7 @@ PARAMETERS: Final = {
     "mode": "Advice mode, unless the body names one",
 }
 _FIELDS: Final = RecommendationRequest.__struct_fields__
-_MAX_WORKLOADS: Final = 100
+MAX_WORKLOADS: Final = 100
 
 #: Takes a request, and its release if the body held more than one Pod. Returns a result for each workload.
 Recommend = Callable[[RecommendationRequest, ReleaseInput | None], list[Recommendation]]
@@ -43,13 +43,13 @@ def create_router(recommend: Recommend) -> Router:
         sync_to_thread=True,
     )
     def create_recommendation(request: HttpRequest, body: RawBody) -> Any:
-        results = recommend_all(recommend, body, read_query(request))
+        results = _recommend_all(recommend, body, read_query(request))
         return results[0] if len(results) == 1 else results
 
     return with_query(create_recommendation, PARAMETERS)
 
 
-def recommend_all(recommend: Recommend, body: bytes, query: Mapping[str, str]) -> list[Recommendation]:
+def _recommend_all(recommend: Recommend, body: bytes, query: Mapping[str, str]) -> list[Recommendation]:
     """Evaluate the pods and workloads in a body together, as ``colocate recommend`` does for a file.
 
     Raises:
@@ -57,16 +57,19 @@ def recommend_all(recommend: Recommend, body: bytes, query: Mapping[str, str]) -
     """
     request = parse_recommendation_request(body, query)
     if request.pod.get("kind", "Pod") == "Pod" and "items" not in request.pod:
-        if not isinstance(request.pod.get("spec"), Mapping):
+        spec = request.pod.get("spec")
+        if not isinstance(spec, Mapping):
             raise BadInput("body: expected a Pod, but spec is missing or not an object")
+        if "template" in spec or "jobTemplate" in spec:
+            raise BadInput("body: a Pod has no template; give the workload its kind, such as Deployment")
         return recommend(request, None)
     release = parse_release([(Path("body"), request.pod)])
     count = len(release.workloads)
     if not count:
         kinds = describe_kinds(iter_objects(Path("body"), [request.pod]))
         raise BadInput("body: no pod or workload in it" + (f", only {kinds}" if kinds else ""))
-    if count > _MAX_WORKLOADS:
-        raise BadInput(f"body: {count:,} pods and workloads; send at most {_MAX_WORKLOADS} at a time")
+    if count > MAX_WORKLOADS:
+        raise BadInput(f"body: {count:,} pods and workloads; send at most {MAX_WORKLOADS} at a time")
     return recommend(request, release)
 
 

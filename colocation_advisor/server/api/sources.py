@@ -1,6 +1,7 @@
 """The ``GET /v1/sources`` route, which reports the health of the data sources and the age of the snapshot."""
 
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
@@ -8,20 +9,35 @@ from typing import Final
 import msgspec
 from litestar import Router, get
 
+from colocation_advisor.report.source_advice import suggest_fix
 from featurestore.snapshot import NEVER, OUT_OF_TIME, Snapshot
+from featurestore.store import queries
+from featurestore.store.database import Store
 from jobs.config import Settings
 from jobs.runtime.litestar_setup import HttpRequest, read_query
-from jobs.runtime.status_files import SourceHealth, latest_health, read_shared_status
+from jobs.runtime.status_files import SourceHealth, health_from_table, latest_health, merge_health, read_shared_status
+from pipeline.errors import ColocationError
 
 #: Data is stale once its next collection or training run is overdue by this much.
 MAX_DATA_DELAY: Final = timedelta(hours=1)
+#: The system from which each source is collected.
+SYSTEMS: Final = {
+    **dict.fromkeys(
+        ("nodes", "workflows", "placements", "workloads", "disks", "regions", "invoker-logs"), "Kubernetes"
+    ),
+    "usage": "Prometheus",
+    "windows": "Prometheus",
+    "activations": "OpenWhisk",
+}
+_STORE_TIMEOUT: Final = timedelta(seconds=1)
 
 
 class Source(msgspec.Struct, frozen=True):
     """Health of one data source.
 
     `staleness_s` is the age of its newest data in seconds, or null without data. `stale` says that newer data is
-    overdue, whatever the outcome of the last collection.
+    overdue, whatever the outcome of the last collection. After a failure, `message` says what failed, and `fix` what
+    to do. A replica has no message.
     """
 
     source: str
@@ -36,6 +52,8 @@ class Source(msgspec.Struct, frozen=True):
     rows_total: int
     errors_total: int
     cluster: str
+    message: str = ""
+    fix: str = ""
 
 
 class Sources(msgspec.Struct, frozen=True):
@@ -75,10 +93,14 @@ def create_router(get_sources: Callable[[], Sources]) -> Router:
 
 
 def read_sources(get_snapshot: Callable[[], Snapshot], settings: Settings, directory: Path | None) -> Sources:
-    """Report the present health. The supervisor's shared `directory` is fresher than the snapshot."""
+    """Report the present health. The store and the supervisor's shared `directory` are fresher than the snapshot."""
     snapshot = get_snapshot()
     status = read_shared_status(directory)
     health = latest_health(snapshot, status)
+    store = Store(settings.store.path, _STORE_TIMEOUT)
+    if store.path.exists():  # A replica has none.
+        with suppress(ColocationError):
+            health = merge_health(health, health_from_table(store.read(queries.read_source_health)))
     training = status.jobs.get("learn") if status else None
     was_killed = training is not None and training.last_seconds >= settings.schedule.job_limit.total_seconds()
     intervals = {name: value for name, value in settings.schedule if isinstance(value, timedelta)}
@@ -121,6 +143,8 @@ def build_sources_report(
             rows_total=entry.rows_total,
             errors_total=entry.errors_total,
             cluster=entry.cluster,
+            message="" if entry.outcome == "ok" else entry.message,
+            fix=_suggest_fix(entry),
         )
         for entry in health
     ]
@@ -137,6 +161,14 @@ def build_sources_report(
         total=len(items),
         items=items,
     )
+
+
+def _suggest_fix(entry: SourceHealth) -> str:
+    if entry.outcome in ("ok", ""):
+        return ""
+    if entry.source == "learn":
+        return "run colocate learn"
+    return suggest_fix(entry.reason, SYSTEMS.get(entry.source, "").lower())
 
 
 def _staleness(entry: SourceHealth, now: datetime) -> float | None:

@@ -4,10 +4,12 @@ from collections.abc import Iterator
 from datetime import datetime
 from typing import Final
 
+from msgspec.structs import replace
 from prometheus_client.metrics_core import Metric
 
 from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts, limit_by_namespace
-from diagnosis.problems.published import read_plan
+from diagnosis.problems.published import read_findings, read_plan
+from diagnosis.problems.titles import describe_problem_effect
 from diagnosis.team_access.namespaces import identify_for_receiver, identify_for_victim, map_function_teams
 from featurestore.records.findings import Findings
 from featurestore.records.problems import Alert
@@ -42,6 +44,8 @@ class AlertSeries:
 
 def _label_alerts(snapshot: Snapshot, cluster: str) -> Iterator[tuple[tuple[str, ...], Alert]]:
     findings = read_plan(snapshot, cluster) or Findings()
+    if not all(alert.has_ended(snapshot.created) for alert in findings.alerts):
+        findings = read_findings(snapshot, cluster, with_neighbours=False)  # It has the figures of the linked page.
     by_id = {finding.id: finding for finding in findings.all_causes}
     of_functions = map_function_namespaces(snapshot, cluster)
     teams = map_function_teams(snapshot, cluster)
@@ -55,5 +59,7 @@ def _label_alerts(snapshot: Snapshot, cluster: str) -> Iterator[tuple[tuple[str,
         victim_namespace = of_functions.get(finding.victim) or WorkloadName.parse(finding.victim).namespace
         if alert.namespace == aggressor_namespace != victim_namespace:  # The advisor reports on itself.
             link = problem
+        if alert.namespace == victim_namespace and finding.worst_times and not finding.harm.is_disruptive:
+            alert = replace(alert, summary=f"{alert.summary}: {describe_problem_effect(finding)}")
         copied = (str(getattr(alert, label)) for label in _COPIED_LABELS)
         yield (cluster, alert.namespace, aggressor_namespace, link, problem, *copied), alert

@@ -18,7 +18,6 @@ from colocation_advisor.report.selection import Selection
 from colocation_advisor.server.api.decisions import DecisionReader
 from colocation_advisor.server.api.evidence import Explain
 from colocation_advisor.server.api.findings import check_own_webhook, is_stale
-from colocation_advisor.server.api.recommendations import Recommend
 from colocation_advisor.server.api.sources import Sources
 from colocation_advisor.server.auth import NAMESPACE_PAGES
 from colocation_advisor.server.selection import HISTORY_TIMEOUT
@@ -54,7 +53,6 @@ class Backend:
     get_trials: Callable[[], Sequence[TrialStatus]]
     decisions: DecisionReader
     explain: Explain
-    recommend: Recommend
 
 
 @dataclass(frozen=True)
@@ -96,7 +94,7 @@ class Context:
         namespace = None
         if name:
             namespace = Namespace(snapshot, self.cluster, name, is_strict=False)
-            snapshot = select_namespace(snapshot, namespace)
+            snapshot = select_namespace(snapshot, namespace, self.selection.period)
         return replace(self, selection=replace(self.selection, snapshot=snapshot, namespace=namespace))
 
     def explain_workload(self, workload: str) -> "Context":

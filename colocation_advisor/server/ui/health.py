@@ -2,7 +2,7 @@
 
 from colocation_advisor.report.markup import element
 from colocation_advisor.report.trial_wording import describe_halt
-from colocation_advisor.server.api.sources import Source
+from colocation_advisor.server.api.sources import SYSTEMS, Source
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import MISSING, Cell, Listing, count_cell, render_listings, time_cell
 from colocation_advisor.server.ui.parts import note, tiles
@@ -25,6 +25,7 @@ def render_health(context: Context) -> Content:
         )
     if context.cluster in report.training_behind_s:
         yield element("p", "warning", _describe_backlog(report.training_behind_s[context.cluster]))
+    yield from (element("p", "problem", _describe_failure(source)) for source in sources if source.fix)
     yield tiles(
         {
             "Sources that work": f"{working} of {len(sources)}",
@@ -35,6 +36,7 @@ def render_health(context: Context) -> Content:
     rows = [
         [
             Cell(source.source),
+            Cell(SYSTEMS.get(source.source, "-")),
             _describe_outcome(source),
             _age_cell(source.staleness_s),
             time_cell(source.last_success),
@@ -44,9 +46,18 @@ def render_health(context: Context) -> Content:
         ]
         for source in sources
     ]
-    headers = ("Source", "Last run", "#Age of the data", "#Last success", "#Rows", "#Rejected", "#Failed runs")
+    headers = (
+        "Source",
+        "System",
+        "Last run",
+        "#Age of the data",
+        "#Last success",
+        "#Rows",
+        "#Rejected",
+        "#Failed runs",
+    )
     yield from render_listings(context, Listing("Data sources", headers, rows, "Nothing has been collected yet."))
-    yield note("colocate doctor checks each source and suggests a fix.")
+    yield note("This page shows the last run of each source. colocate doctor tests the sources now.")
     yield note(f"Snapshot {report.snapshot}, model {report.models.get(context.cluster, 'none')}.")
 
 
@@ -69,6 +80,13 @@ def render_warnings(context: Context) -> Content:
             yield element(
                 "p", "problem", f"{describe_halt(trial)} ", element("code", "", format_reset_command(trial))
             )
+
+
+def _describe_failure(source: Source) -> str:
+    subject = f"{source.source} ({SYSTEMS[source.source]})" if source.source in SYSTEMS else source.source
+    outcome = "failed" if source.outcome == "failed" else "partly failed"
+    cause = (source.message or source.reason).removesuffix(".")
+    return f"The last run of {subject} {outcome}: {cause}. Fix: {source.fix}."
 
 
 def _describe_backlog(behind_s: float | None) -> str:

@@ -4,6 +4,7 @@ The parameters ``search`` and ``namespace`` apply to all tables of a page, and `
 ``table`` names.
 """
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -173,11 +174,16 @@ def _sort(rows: list[Cells], headers: Sequence[str], order: str) -> list[Cells]:
     has_values = any(row[column].value is not None for row in rows)
 
     def key(row: Cells) -> Any:
-        return row[column].value if has_values else row[column].text
+        return row[column].value if has_values else split_numbers(row[column].text)
 
     present = [row for row in rows if key(row) is not None]
     missing = [row for row in rows if key(row) is None]
     return sorted(present, key=key, reverse=order.startswith("-")) + missing
+
+
+def split_numbers(text: str) -> list[str]:
+    """Return a key by which numbers in a text sort by their value: node-2 before node-10."""
+    return [f"{len(part):09d}{part}" if part.isdigit() else part for part in re.split(r"(\d+)", text)]
 
 
 def _make_sortable(context: Context, listing: Listing, header: Element, order: str) -> None:

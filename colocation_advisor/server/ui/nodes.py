@@ -43,6 +43,7 @@ from pipeline.formats import capitalize, format_number, format_share
 _HEADERS = ("Node", "State", "Type", "#Victims", "#Pods", "#CPUs", "#CPU requested", "#CPU now", "#Memory now")
 _CURRENT_HELP: Final = "The current usage includes processes outside pods. The map and the charts show only pods."
 _MAX_MAPPED: Final = 24
+_EXCESS_ROWS: Final = 5
 _POD_COLUMNS = ("node", "function", "workload", "cpu_request_cores")
 
 
@@ -118,7 +119,7 @@ def _render_usage(
                 rows.append([workload_cell(context, workload), *amounts])
         headers = ("Workload", "#Peak of a pod", "#Request at that time", "#Excess")
         listing = Listing(
-            f"{label} above the request", headers, rows, "No pod is known to have exceeded its request."
+            f"{label} above the request", headers, rows, "No pod is known to have exceeded its request.", _EXCESS_ROWS
         )
         tables.append(render_listing(context, listing))
     yield charts

@@ -56,13 +56,6 @@ def render_overview(context: Context) -> Content:
     """Say what is wrong, how badly, and what to do."""
     findings = context.findings
     if not (findings.workloads or findings.all_causes or findings.incidents):
-        if namespace := context.selection.namespace:
-            yield element("h1", "", f"No workloads found in the namespace {namespace.name}")
-            yield note(
-                f"Check the spelling, and that {context.cluster} is the right cluster. For an OpenWhisk function,"
-                " enter the Kubernetes namespace of its pods, such as openwhisk."
-            )
-            return
         yield element("h1", "", "The results are not ready yet")
         yield note(
             f"They appear here as soon as the data of the cluster {context.cluster} has been collected and analysed."

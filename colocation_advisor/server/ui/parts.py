@@ -74,7 +74,9 @@ def render_problems(context: Context, selected: Iterable[Finding] | None = None)
 
 def locate_step(context: Context, card: ProblemCard, problem_url: str, step: Action) -> str:
     """Return the URL of a step that a card names. The page of the problem itself shows only the card's action."""
-    url = problem_url if step is card.action else context.url("problem", name=step.id)
+    # An operator's page of a problem has the cluster's plan, and not that of the selected namespace.
+    has_same_plan = context.page == "problem" or context.selection.is_restricted or not context.selection.namespace
+    url = problem_url if step is card.action and has_same_plan else context.url("problem", name=step.id)
     return f"{url}#fix"
 
 
@@ -168,9 +170,12 @@ def _describe_state(context: Context, finding: Finding) -> list[Cell]:
     severity_tone = "" if finding.is_solved else _SEVERITY_TONES[finding.severity]
     if until := context.accepted.get(finding.subject):
         label += f", accepted until {until}"
+    last_seen = time_cell(read_last_harm(finding))
+    if finding.is_solved and finding.since and finding.last_seen and finding.last_seen > finding.since:
+        last_seen = Cell("before the fix", finding.since.timestamp())  # The proof has the small rest.
     return [
         Cell(wording.format_cost(finding), lost_s),
-        time_cell(read_last_harm(finding)),
+        last_seen,
         Cell(finding.severity, list(Severity).index(finding.severity), tone=severity_tone),
         Cell(label, tone="" if state.is_open else "good"),
     ]

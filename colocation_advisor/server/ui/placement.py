@@ -1,22 +1,21 @@
 """The webhook's decisions, the form that asks for a recommendation, and the trials."""
 
-from collections.abc import Callable, Sequence
-from typing import Final
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final, cast
 from xml.etree.ElementTree import Element
 
 import msgspec
 
+from colocation_advisor.manifest_evaluation import load_cluster, recommend_release
 from colocation_advisor.report.blocks import Patch
 from colocation_advisor.report.html import build_table, collapse, render_block
 from colocation_advisor.report.markup import element
-from colocation_advisor.report.recommendation import (
-    describe_webhook,
-    list_further_notes,
-    tabulate_nodes,
-)
+from colocation_advisor.report.recommendation import describe_webhook, tabulate_nodes
+from colocation_advisor.report.release import find_verdict, outline_release
 from colocation_advisor.report.trial_html import render_trials
 from colocation_advisor.report.wording import build_shortener
-from colocation_advisor.server.api.recommendations import recommend_all
+from colocation_advisor.server.api.recommendations import MAX_WORKLOADS
 from colocation_advisor.server.ui.context import Content, Context, Row
 from colocation_advisor.server.ui.listing import (
     Cell,
@@ -29,14 +28,17 @@ from colocation_advisor.server.ui.listing import (
     workload_cell,
 )
 from colocation_advisor.server.ui.parts import bullets, link_served_cluster, note, panel, tiles
-from featurestore.records.risks import Outlook
+from jobs.release_input import ReleaseInput, parse_release
 from jobs.runtime.json_conversion import to_jsonable
-from pipeline.errors import ColocationError
-from pipeline.formats import format_share, join_names
+from jobs.runtime.litestar_setup import MAX_YAML_BYTES
+from pipeline.errors import BadInput, ColocationError
+from pipeline.file_io import decode_text
+from pipeline.formats import capitalize, format_share, join_names
+from pipeline.objects.yaml_loader import parse_documents
 from pipeline.workload_names import WorkloadName
 from pipeline.yaml_output import dump_yaml
 from rules.recommend import RankedNode
-from rules.view.policy_settings import MODES
+from rules.view.policy_settings import MODES, Mode
 
 #: Only this many of the newest decisions can be searched and sorted.
 _MAX_DECISIONS: Final = 500
@@ -110,31 +112,46 @@ def render_decision(context: Context) -> Content:
 
 
 def render_recommendations(context: Context, body: bytes) -> Content:
-    """Answer the form, whose body is what ``POST /v1/recommendations`` accepts."""
-    results = list(recommend_all(context.backend.recommend, body, context.query))
-    shorten = build_shortener([*context.names, *(each.outlook.workload for each in results if each.outlook)])
-    for result in results:
-        if outlook := result.outlook:
-            badge = element("span", f"severity is-{outlook.answer}", outlook.answer.capitalize())
-            yield element("h3", "", badge, f" {shorten(outlook.workload)}: {shorten(outlook.reason)}")
-            yield from _render_advice(outlook, shorten)
-        yield from _render_nodes(context, result.nodes)
-        yield element("p", "", shorten(describe_webhook(result)))
-        yield collapse("All reasons", element("div", "", *_render_reasons(context, to_jsonable(result))))
+    """Answer the form as ``colocate recommend`` answers for a file. The selected namespace is its ``--namespace``."""
+    namespace = context.query.get("namespace") or None
+    release = _read_release(body, namespace)
+    warnings: list[str] = []
+    results = []
+    if release.workloads:
+        settings = context.backend.settings
+        cluster = load_cluster(settings, context.backend.get_snapshot(), context.cluster)
+        mode = cast(Mode, context.query.get("mode") or "prefer")
+        checked = recommend_release(
+            release, cluster, settings, namespace=namespace, mode=mode, at=context.now, warn=warnings.append
+        )
+        results = [recommendation for _, recommendation in checked]
+    outlooks = [each.outlook for each in results if each.outlook]
+    outline = outline_release(outlooks, release.unchecked)
+    verdict = find_verdict(outlooks, release.unchecked)
+    yield element("h3", f"verdict is-{verdict}", outline.headline)
+    yield from (element("p", "warning", capitalize(warning)) for warning in warnings)
+    for section in outline.sections:
+        title = element("h4", "", section.title) if section.title else None
+        yield element("div", "plan", title, *map(render_block, section.blocks))
+    shorten = build_shortener([*context.names, *(outlook.workload for outlook in outlooks)])
+    for outlook, result in zip(outlooks, results, strict=True):
+        details = element("div", "", *_render_nodes(context, result.nodes))
+        details.append(element("p", "", shorten(describe_webhook(result))))
+        details.extend(list(_render_reasons(context, to_jsonable(result))))
+        yield collapse(f"Nodes and reasons for {shorten(outlook.workload)}", details)
 
 
-def _render_advice(outlook: Outlook, shorten: Callable[[str], str]) -> Content:
-    if notes := list_further_notes(outlook):
-        yield bullets(map(shorten, notes))
-    if outlook.advice:
-        yield element("p", "", element("strong", "", "Fix: "), shorten(outlook.advice))
-    lines = []
-    if outlook.patch:
-        lines = dump_yaml({"spec": outlook.patch["spec"]}).splitlines()
-    if action := outlook.action:
-        lines += [change.command or change.summary for change in action.changes]
-    if lines:
-        yield element("div", "plan", render_block(Patch(lines)))
+def _read_release(body: bytes, namespace: str | None) -> ReleaseInput:
+    name = Path("Manifest")
+    if len(body) > MAX_YAML_BYTES:
+        raise BadInput(f"{name}: longer than {MAX_YAML_BYTES:,} bytes; use colocate recommend")
+    documents = parse_documents(name, decode_text(str(name), body), lenient=True)
+    if not documents:
+        raise BadInput(f"{name}: empty")
+    release = parse_release(((name, document) for document in documents), namespace)
+    if len(release.workloads) > MAX_WORKLOADS:
+        raise BadInput(f"{name}: more than {MAX_WORKLOADS} pods and workloads; use colocate recommend")
+    return release
 
 
 def _describe_outcome(decision: Row) -> str:
@@ -173,10 +190,15 @@ def _render_nodes(context: Context, nodes: Sequence[RankedNode]) -> Content:
 def _render_form(context: Context) -> Element:
     manifest = element("textarea", id="manifest", rows=10, spellcheck="false", required="")
     manifest.text = dump_yaml(_build_example(context), default_flow_style=None)
-    label = element("label", "", "A Pod or workloads, as YAML or JSON. Nothing is created or recorded.", manifest)
+    namespace = context.query.get("namespace", "")
+    scope = f" All objects are placed in the namespace {namespace}." if namespace else ""
+    text = f"A Pod or workloads, as YAML or JSON. Nothing is created or recorded.{scope}"
+    label = element("label", "", text, manifest)
     mode = render_select("mode", {mode: mode for mode in MODES}, "prefer")
     controls = element("p", "controls", mode, element("button", "button", "Recommend"))
-    return element("form", "", label, controls, id="recommend", data_cluster=context.cluster)
+    return element(
+        "form", "", label, controls, id="recommend", data_cluster=context.cluster, data_namespace=namespace
+    )
 
 
 def _build_example(context: Context) -> Row:

@@ -3,6 +3,7 @@
 A link can also name one of the problem's findings, incidents or actions. The page then shows that one in full.
 """
 
+import dataclasses
 from collections.abc import Sequence
 from functools import partial
 from typing import Final
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 
 from colocation_advisor.report import wording
 from colocation_advisor.report.acceptance import ACCEPT_TITLE, outline_acceptances
-from colocation_advisor.report.blocks import Section
+from colocation_advisor.report.blocks import Item, Section
 from colocation_advisor.report.html import fold_problems, render_card, render_problem, render_section
 from colocation_advisor.report.incidents import describe_shortage
 from colocation_advisor.report.markup import element
@@ -70,13 +71,16 @@ def render_problem_page(context: Context) -> Content:
 
 
 def _locate_action(context: Context, name: str) -> tuple[Context, str]:
-    """Return the context of the plan that has an action, and its ID there. A team may have sent the link."""
+    """Return the context of the plan that has an action, and its ID there. A team may have sent the link.
+
+    Any other ID gets the whole cluster. The link of an alert names a namespace, whose own plan is for its team.
+    """
     saved = read_plan(context.backend.get_snapshot(), context.cluster) or Findings()
     for namespace, plan in {"": saved.plan, **saved.team_plans}.items():
         for action in plan:
             if name in (action.id, disguise(context.snapshot, action.id)):
                 return context.switch_namespace(namespace), action.id
-    return context, name
+    return context.switch_namespace(""), name
 
 
 def _find_finding(context: Context, ids: set[str]) -> Finding | None:
@@ -113,6 +117,9 @@ def _render_problem(context: Context, finding: Finding, incident: Incident | Non
         action = context.findings.plan[problem.action]
     position = context.findings.plan.index(action) if action else None
     [card] = outline_problems(context.findings, context.names, [replace(problem, action=position)])
+    if finding.receipt and not action and len(problem.victims) > 1:
+        proof = Item(f"Proof for {context.shorten(finding.victim)}", finding.receipt.description)
+        card = dataclasses.replace(card, remedy=proof)
     yield fold_problems([render_problem(card, partial(locate_step, context, card, ""), title_tag="h1")])
     if finding.is_withdrawn:
         claim = f"The finding that {name_cause(finding, context.names)} harmed {context.shorten(finding.victim)}"

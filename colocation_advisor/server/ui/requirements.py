@@ -17,6 +17,7 @@ from colocation_advisor.server.ui.listing import (
     count_cell,
     node_cell,
     render_listings,
+    split_numbers,
     time_cell,
 )
 from colocation_advisor.server.ui.parts import link_served_cluster, note
@@ -27,6 +28,7 @@ from jobs.disks.inputs import inventory_from_snapshot
 from jobs.hpa.stored_intents import load_intents
 from jobs.runtime.status_files import with_latest_regions
 from jobs.streams.hosts.job_service import load_host_rules
+from pipeline.disk_records import Drive
 from pipeline.formats import join_names
 from rules.disks.sizes import format_size
 from rules.hosts.label_keys import JOB_LABEL, PE_LABEL
@@ -89,7 +91,7 @@ def _list_stream_jobs(context: Context, control: ControlStore) -> Listing:
             constraints[namespace, job, pe] = describe_pod_rules(pe, rules)
     nodes = _locate_pes(context)
     rows = []
-    for key in constraints | nodes:
+    for key in sorted(constraints | nodes, key=lambda key: (*key[:2], split_numbers(key[2]))):
         namespace, job, pe = key
         rule = constraints.get(key, "in the pod's own affinity")
         rows.append(
@@ -141,6 +143,12 @@ def _list_regions(context: Context) -> Listing:
     return Listing("Consistent regions", headers, rows, "No ConsistentRegion has been collected.")
 
 
+def _describe_health(drive: Drive) -> Cell:
+    if drive.is_offline:
+        return Cell("offline", tone="bad")
+    return Cell(drive.health.lower(), tone="good" if drive.health == "GOOD" else "fair")
+
+
 def _list_drives(context: Context) -> Listing:
     inventory = inventory_from_snapshot(context.snapshot, context.cluster)
     rows = []
@@ -152,7 +160,7 @@ def _list_drives(context: Context) -> Listing:
                 Cell(drive.uuid),
                 node_cell(inventory.node_names.get(drive.csi_node)),
                 Cell(f"{drive.type} {drive.path}"),
-                Cell(drive.health.lower(), tone="good" if drive.health == "GOOD" else "fair"),
+                _describe_health(drive),
                 Cell(format_size(drive.size), drive.size),
                 Cell(format_size(used), used, share=used / drive.size if drive.size else None),
                 Cell(format_size(free), free),

@@ -17,7 +17,7 @@ from litestar.params import FromPath, RawBody
 
 from colocation_advisor.report.html import read_style_sheet
 from colocation_advisor.report.markup import element, to_html
-from colocation_advisor.server.api import recommendations
+from colocation_advisor.report.pair_evidence import require_namespace
 from colocation_advisor.server.auth import NAMESPACE_PAGES, read_session_cookie
 from colocation_advisor.server.selection import NAMESPACE_PARAMETER, RANGE_PARAMETERS, select
 from colocation_advisor.server.ui import (
@@ -33,7 +33,7 @@ from colocation_advisor.server.ui.context import Backend, Content, Context
 from colocation_advisor.server.ui.listing import render_select
 from jobs.runtime.digest_headers import etag_matches, sha256_bytes
 from jobs.runtime.litestar_setup import HttpRequest, as_problem, read_query, with_query
-from pipeline.errors import CorruptFileError, SourceError
+from pipeline.errors import BadInput, CorruptFileError, SourceError
 from pipeline.times import use_zone
 
 PAGES: Final[Mapping[str, Callable[[Context], Content]]] = {
@@ -62,6 +62,12 @@ _PARAMETERS: Final = {
     "sort": "Header of a column, after a minus sign for descending order",
     "offset": "Number of rows to skip",
 }
+_MANIFEST_PARAMETERS: Final = {
+    "cluster": "Cluster to run the pods in",
+    "namespace": "Namespace of all objects; by default their own",
+    "mode": "Advice mode",
+}
+_WORKLOAD_PAGES: Final = ("overview", "workloads", "nodes", "node")
 _MEDIA_TYPES: Final = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
 _HEADERS: Final = {
     # Allow only this server as an origin, and no inline scripts or styles.
@@ -100,13 +106,13 @@ def create_router(backend: Backend) -> Router:
             context = _build_context(backend, request, page, query)
             scope = _describe_scope(context, request, zone)
             return respond_with_html(
-                [scope, *_render_clusters(context), *health.render_warnings(context), *PAGES[page](context)]
+                [scope, *_render_clusters(context), *health.render_warnings(context), *_render_page(context)]
             )
 
     @post(
         "/v1/pages/recommendations",
         operation_id="page_recommendations",
-        summary="Get the result of POST /v1/recommendations as HTML for the web UI",
+        summary="Get the result of colocate recommend for a manifest, as HTML for the web UI",
         status_code=200,
         media_type=MediaType.HTML,
         read_only=True,
@@ -121,7 +127,7 @@ def create_router(backend: Backend) -> Router:
         route_handlers=[
             _create_static_router(),
             with_query(get_content, _PARAMETERS),
-            with_query(recommend, recommendations.PARAMETERS),
+            with_query(recommend, _MANIFEST_PARAMETERS),
         ],
         exception_handlers={SourceError: as_problem(503), CorruptFileError: as_problem(503)},
     )
@@ -135,9 +141,31 @@ def respond_with_html(content: Iterable[Element]) -> Response[str]:
 
 def _build_context(backend: Backend, request: HttpRequest, page: str, query: Mapping[str, str]) -> Context:
     selection = select(request, backend.get_snapshot(), backend.settings, prefers_worst=page == "overview")
-    if selection.namespace:
-        query = {**query, "namespace": selection.namespace.name}
+    query = {**query, "namespace": selection.namespace.name if selection.namespace else ""}
     return Context(backend, selection, page, query, datetime.now(UTC))
+
+
+def _render_page(context: Context) -> Content:
+    """Render the page, or say why a page about workloads has none in the selected namespace."""
+    namespace = context.selection.namespace
+    if namespace is None or context.page not in _WORKLOAD_PAGES or _has_results(context):
+        yield from PAGES[context.page](context)
+        return
+    advice = "For an OpenWhisk function, enter the Kubernetes namespace of its pods."
+    if not context.selection.is_restricted:  # The error names other namespaces.
+        try:
+            require_namespace(context.backend.get_snapshot(), context.cluster, namespace.name, "Namespace")
+        except BadInput as error:
+            advice = f"{error} {advice}"
+        else:  # Nothing may have been collected yet.
+            yield from PAGES[context.page](context)
+            return
+    yield element("h1", "", f"No workloads found in the namespace {namespace.name}")
+    yield element("p", "warning", advice)
+
+
+def _has_results(context: Context) -> bool:
+    return bool(len(context.table("workload_summaries")) or context.findings.all_causes or context.incidents)
 
 
 def _describe_scope(context: Context, request: HttpRequest, zone: str) -> Element:

@@ -124,10 +124,11 @@ def _render_classes(context: Context, profiles: Sequence[Row]) -> Content:
     """Show the size of each class, links that filter by class, and the accuracy of the predictions."""
     counts = count_classes(profiles)
     yield tiles({capitalize(name): count for name, count in counts.items()})
+    state = {name: context.query.get(name) for name in ("search", "table", "sort")}
     links: list[Element | str] = ["Show: "]
     for name in counts:
-        links += [context.link(name, "workloads", **{"class": name}), ", "]
-    yield element("p", "", *links, context.link("all", "workloads"))
+        links += [context.link(name, "workloads", **state, **{"class": name}), ", "]
+    yield element("p", "", *links, context.link("all", "workloads", **state))
     figures = context.snapshot.learning.get(context.cluster, {}).get("classifier", {})
     if figures and not context.selection.is_restricted:
         yield note(describe_classifier(figures))
@@ -160,8 +161,10 @@ def render_workload(context: Context) -> Content:
     if not pods and context.table("placements").num_rows:
         yield element("p", "warning", "No pod of this workload is running. This page shows what was learned earlier.")
     yield from (element("p", "", line) for line in list_own_exits(context.incidents, name, context.names))
-    current = [finding for finding in (*involved, *other_causes) if finding.is_current]
-    yield render_problems(as_victim, current)
+    if as_victim.explained:  # As in ``colocate findings --workload``, the small rest is only in the table.
+        yield render_problems(as_victim)
+    else:
+        yield render_problems(context, [finding for finding in (*involved, *other_causes) if finding.is_current])
     if as_victim.findings.plan and (as_of := as_victim.findings.plan_as_of):
         yield note(f"The fixes are for the cluster as it was at {format_time(as_of)}.")
     if as_victim.explained and (to_others := [pair for pair in caused if pair.is_current and pair.victim != name]):
@@ -172,8 +175,8 @@ def render_workload(context: Context) -> Content:
     if not as_victim.explained:
         yield history
     yield from _render_profile(context, name, suffered, caused)
-    if charts := list(render_costs(as_victim.findings, context.link_workload, name)):
-        yield element("div", "columns", *charts)
+    if not as_victim.explained:  # An answer has its own shares, which include the calls.
+        yield element("div", "columns", *render_costs(context.findings, context.link_workload, name))
     incidents = [each for each in context.incidents if each.involves(name)]
     yield from render_details(
         context,

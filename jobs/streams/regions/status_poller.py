@@ -5,6 +5,7 @@ missed between polls.
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -12,6 +13,7 @@ import pyarrow as pa
 import structlog
 
 from featurestore.snapshot import TABLES
+from featurestore.store import queries
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from jobs.config import ClusterSettings, KubernetesSettings, StoreSettings, client_factories
@@ -19,14 +21,14 @@ from jobs.runtime.periodic import PeriodicTask
 from jobs.runtime.status_files import REGIONS_FILE
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors import regions
-from pipeline.errors import ColocationError
+from pipeline.errors import ColocationError, SourceError
 from pipeline.file_io import atomic_write
 from pipeline.records import Batch
 
 _log = structlog.get_logger(__name__)
 
 
-#: Polling interval, and the interval at which unchanged regions are stored again.
+#: Polling interval, and the interval at which unchanged regions, or a lasting failure, are stored again.
 POLL_INTERVAL_S = 10.0
 _REWRITE_INTERVAL = timedelta(minutes=1)
 
@@ -50,6 +52,7 @@ class RegionPoller:
         self._clients: dict[str, KubernetesClient] = {}
         self._latest: dict[str, tuple[pa.Table, datetime]] = {}
         self._stored: dict[str, tuple[pa.Table, datetime]] = {}
+        self._failed_at: dict[str, datetime] = {}
         self._published: Mapping[str, tuple[pa.Table, datetime]] | None = None
         self._periodic = PeriodicTask("regions", interval, self._poll)
 
@@ -68,6 +71,8 @@ class RegionPoller:
                 self._poll_cluster(cluster, settings)
             except ColocationError as error:
                 _log.warning("failed to poll regions", cluster=cluster, error=str(error))
+                if isinstance(error, SourceError) and error.source != "store":
+                    self._record_failure(cluster, error)
         if self._published != self._latest:
             write_regions_file(self._path, self._latest)
             self._published = dict(self._latest)
@@ -86,6 +91,17 @@ class RegionPoller:
         if stored is None or rows.num_rows or stored[0].num_rows:  # store an empty result only once
             self._ingest(cluster, batch, at)
         self._stored[cluster] = rows, at
+
+    def _record_failure(self, cluster: str, error: SourceError) -> None:
+        at = datetime.now(UTC)
+        is_recorded = cluster not in self._stored and cluster in self._failed_at
+        if is_recorded and at < self._failed_at[cluster] + _REWRITE_INTERVAL:
+            return
+        run = queries.JobRun(cluster, "regions", at, at, outcome="failed", reason=error.reason, message=str(error))
+        with suppress(ColocationError):  # The next poll tries again.
+            self._store.write(lambda con: queries.record_run(con, run))
+            self._failed_at[cluster] = at
+            self._stored.pop(cluster, None)  # The next success must be recorded, even if nothing has changed.
 
     def _ingest(self, cluster: str, batch: Batch, at: datetime) -> None:
         ingest(self._store, cluster, batch, collected=at, source="regions", started=at)

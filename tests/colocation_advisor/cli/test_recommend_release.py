@@ -50,9 +50,17 @@ def test_reads_files_and_nested_directories():
 
 
 def test_last_of_a_repeated_key_counts_as_in_helm():
-    Path("pod.yaml").write_text("{kind: Pod, metadata: {name: p, labels: {a: x, a: z, 80: web}}, spec: {}}")
+    Path("pod.yaml").write_text(
+        "{kind: Pod, metadata: {name: p, labels: {a: x, a: z, 80: web}}, spec: {containers: [{}]}}"
+    )
     [(source, _)] = read_release([Path("pod.yaml")]).workloads
     assert source.manifest.pod["metadata"]["labels"] == {"a": "z", "80": "web"}
+
+
+def test_workload_without_containers_is_an_error():
+    Path("web.yaml").write_text(Path(write("web.yaml")).read_text().replace("containers:", "container:"))
+    with pytest.raises(BadInput, match=r"Deployment web: spec\.template\.spec\.containers is missing"):
+        read_release([Path("web.yaml")])
 
 
 def test_same_workload_twice_names_both_files():

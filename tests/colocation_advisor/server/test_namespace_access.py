@@ -232,7 +232,7 @@ def test_the_id_of_a_finding_incident_or_action_opens_its_problem(client: httpx.
 
 
 @pytest.mark.slow
-def test_the_page_of_an_incident_alert_shows_the_action_and_its_alternative(client: httpx.Client) -> None:
+def test_the_page_of_an_incident_alert_shows_an_operator_the_fix_of_the_cluster(client: httpx.Client) -> None:
     alerts = list_alert_labels(team_cluster.build_snapshot(), team_cluster.KILLED_AT)
     [labels] = [each for each in alerts if (each["victim_namespace"], each["kind"]) == ("shop", "memory")]
     path = f"/v1/pages/problem?cluster=c1&namespace=shop&name={labels['finding']}"
@@ -240,10 +240,13 @@ def test_the_page_of_an_incident_alert_shows_the_action_and_its_alternative(clie
     of_operator = client.get(path, headers=ADMIN).text
     assert "memory: 3584Mi" in of_team and "memory: 3584Mi" in of_operator
     assert "fix for the whole cluster" not in html.unescape(of_team)
-    link = re.findall('Recommended instead: <a href="([^"]+)">the fix for the whole', of_operator)[0]
-    assert "changes only the namespace shop" in client.get(f"/v1/pages/{html.unescape(link)}", headers=ADMIN).text
-    [alternative, *_] = client.get("/v1/findings?namespace=shop", headers=ADMIN).json()["plan"][0]["alternatives"]
-    assert alternative["id"] in link
+    report = client.get("/v1/findings", headers=ADMIN).json()
+    [problem] = [each for each in report["problems"] if f"{each['title']}</h1>" in html.unescape(of_operator)]
+    first_fix = report["plan"][problem["action"]]
+    assert all(change["command"] in html.unescape(of_operator) for change in first_fix["changes"])
+    link = re.findall('There is also <a href="([^"]+)">a fix that changes only the namespace shop', of_operator)[0]
+    of_namespace = client.get(f"/v1/pages/{html.unescape(link)}", headers=ADMIN).text
+    assert re.search(f"Recommended instead: <a [^>]*{first_fix['id']}", of_namespace)
 
 
 @pytest.mark.slow

@@ -106,6 +106,7 @@ def test_source_health_summarizes_job_runs(store: Store) -> None:
         "last_attempt": NOON + minutes(10),
         "outcome": "failed",
         "reason": "timeout",
+        "message": "why",
         "rows": 0,
         "refused": 1,
         "watermark": NOON + minutes(3),

@@ -33,7 +33,7 @@ def test_three_minutes_in_two_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     )
     node = store.read(lambda con: timelines.read_usage(con, "c1", node="n1"))
     assert node["cpu"] == timelines.Usage(
-        [60, 180], {"big": [6, 12], "": [4.5, 9]}, [12, 12], [32, 32], [("big", 12, 4)]
+        [60, 180], {"big": [6, 12], "": [4.5, 9]}, [12, 12], [32, 32], [("big", 12, 4), ("small", 6, 4)]
     )
     assert node["memory"].layers == {}
     own = store.read(lambda con: timelines.read_usage(con, "c1", workload="web"))

@@ -38,6 +38,13 @@ def test_case_1_without_annotations_volumes_are_split():
     assert summary(plan) == ("RESERVED", {"www-1": "ac-d1", "www-2": "ac-d2"}, set(), [])
 
 
+def test_an_offline_drive_takes_no_volume():
+    drive = {"kind": "Drive", "metadata": {"name": "d2"}, "spec": {"UUID": "d2", "NodeId": "n1", "Status": "OFFLINE"}}
+    drive["apiVersion"] = BASE[0]["apiVersion"]
+    plan = plan_for(pod(claims=NAMES), [*BASE, *TWO, drive])
+    assert summary(plan) == ("RESERVED", {"www-1": "ac-d1", "www-2": "ac-d3"}, {"ac-d2"}, [])
+
+
 def test_case_2_pod_bound_required_puts_them_on_one_drive():
     plan = plan_for(pod(claims=NAMES, TYPES="pod-bound-required"), [*BASE, *TWO])
     assert summary(plan) == ("RESERVED", {"www-1": "ac-d2", "www-2": "ac-d2"}, set(), [])

@@ -11,6 +11,8 @@ const byId = (id) => document.getElementById(id);
 const currentPage = () => location.pathname.split("/").at(-1);
 let latestLoad = 0;
 let loadedQuery = "";
+/** The form of the page Placement and its answer. They outlive the content, also while the reader signs in again. */
+let draft = null;
 
 /** Request HTML from the server. Returns its `nodes`, or else a `problem` and whether a token would help. */
 async function request(path, options = {}) {
@@ -52,7 +54,7 @@ function addCopyButton(code) {
   });
 }
 
-async function load() {
+async function load({ isRefresh = false } = {}) {
   const thisLoad = ++latestLoad;
   loadedQuery = location.search;
   const content = byId("content");
@@ -61,27 +63,51 @@ async function load() {
   const { nodes = [], problem = "", needsToken = false } = await request(`pages/${currentPage()}${location.search}`, { headers });
   if (thisLoad !== latestLoad) return;
   const isFirst = !content.hasChildNodes();
+  if (isRefresh && !isFirst && !nodes.length && !needsToken) {
+    content.ariaBusy = "false";
+    showProblem(`${problem} The data below is from the last successful refresh.`);
+    return;
+  }
   const focused = document.activeElement.id;
+  const search = byId("search")?.value;
   content.style.minHeight = `${content.offsetHeight}px`; // Keeps the scroll position until the charts are drawn.
   content.replaceChildren(...nodes);
+  if (isRefresh && search && byId("search")) byId("search").value = search;
+  restoreDraft();
   const zone = byId("namespaces")?.dataset.zone ?? "UTC";
   byId("zone").textContent = zone;
   drawCharts(content, zone, (since, until) => selectScope(Object.entries({ since, until })));
   requestAnimationFrame(() => (content.style.minHeight = ""));
   content.ariaBusy = "false";
-  Object.assign(byId("problem"), { textContent: problem, hidden: !problem });
+  showProblem(problem);
   byId("sign-in").hidden = !needsToken;
   byId("sign-out").hidden = nodes.length ? !byId("namespaces")?.dataset.session : !problem;
   document.title = [content.querySelector("h1")?.textContent, "Co-location Advisor"].filter(Boolean).join(" · ");
   byId(needsToken ? "token" : focused)?.focus({ preventScroll: true });
-  updateNavigation();
+  if (isFirst || !isRefresh) updateNavigation(); // A refresh must not reset a half-entered namespace or range.
   if (isFirst) requestAnimationFrame(revealTarget);
+}
+
+const showProblem = (text) => Object.assign(byId("problem"), { textContent: text, hidden: !text });
+
+/** Carry the reader's manifest over to the new form. Its answer holds only for the same cluster and namespace. */
+function restoreDraft() {
+  const form = byId("recommend");
+  if (!form) return;
+  if (draft) {
+    const { manifest, mode } = draft.form.elements;
+    if (manifest.value !== manifest.defaultValue || draft.answer.hasChildNodes()) form.elements.manifest.value = manifest.value;
+    form.elements.mode.value = mode.value;
+    const hasSameScope = ["cluster", "namespace"].every((name) => form.dataset[name] === draft.form.dataset[name]);
+    if (hasSameScope) byId("answer").replaceWith(draft.answer);
+  }
+  draft = { form, answer: byId("answer") };
 }
 
 /** Load new data, unless that would undo what the reader is doing. */
 function refresh() {
-  const inUse = "#sign-in:not([hidden]), #content :is(details[open], textarea, [data-chart]:hover), :is(input, select):focus";
-  if (!document.hidden && !document.querySelector(inUse) && getSelection().isCollapsed) load();
+  const inUse = "#sign-in:not([hidden]), #content :is(details[open], [data-chart]:hover), :is(input, select, textarea):focus";
+  if (!document.hidden && !document.querySelector(inUse) && getSelection().isCollapsed) load({ isRefresh: true });
 }
 
 function updateNavigation() {
@@ -130,7 +156,7 @@ function withParameters(parameters) {
   url.searchParams.delete("offset");
   if (byId("cluster")) url.searchParams.set("cluster", byId("cluster").value);
   for (const [name, value] of parameters) {
-    if (value) url.searchParams.set(name, value);
+    if (value.trim()) url.searchParams.set(name, value.trim());
     else url.searchParams.delete(name);
   }
   return url;
@@ -138,10 +164,12 @@ function withParameters(parameters) {
 
 async function recommend(form) {
   const query = new URLSearchParams({ cluster: form.dataset.cluster, mode: byId("mode").value });
+  if (form.dataset.namespace) query.set("namespace", form.dataset.namespace);
   const answer = document.createElement("div");
   byId("answer").replaceChildren(answer);
-  const { nodes, problem } = await request(`pages/recommendations?${query}`, { method: "POST", body: byId("manifest").value });
+  const { nodes, problem, needsToken } = await request(`pages/recommendations?${query}`, { method: "POST", body: byId("manifest").value });
   if (nodes) answer.append(...nodes);
+  else if (needsToken) load();
   else Object.assign(answer, { textContent: problem, className: "problem", role: "alert" });
 }
 
@@ -150,7 +178,7 @@ async function signIn(form) {
   form.reset();
   const { nodes, problem, needsToken } = await request("session", { method: "POST", headers });
   if (nodes) load();
-  else Object.assign(byId("problem"), { textContent: needsToken ? "The service rejected this token." : problem, hidden: false });
+  else showProblem(needsToken ? "The service rejected this token." : problem);
 }
 
 document.addEventListener("submit", (event) => {
@@ -162,7 +190,8 @@ document.addEventListener("change", ({ target }) => {
   // The URL holds UTC, so that a link means the same time to a reader in another zone.
   if (target.dataset.sets) byId(target.dataset.sets).value = new Date(target.value).toJSON()?.replace(".000", "") ?? "";
   if (target.id === "range" && target.value !== "custom") selectScope(Object.entries({ since: target.value, until: "" }));
-  if (target.id === "cluster") {
+  if (target.id === "cluster" && byId("recommend")) selectScope([]);
+  else if (target.id === "cluster") {
     updateNavigation();
     document.querySelector("nav [aria-current]").click();
   }
@@ -174,6 +203,7 @@ document.addEventListener("click", (event) => {
 });
 byId("sign-out").addEventListener("click", async () => {
   await request("session", { method: "DELETE" });
+  draft = null;
   load();
 });
 addEventListener("popstate", () => location.search !== loadedQuery && load());

@@ -7,8 +7,8 @@ import pytest
 
 from tests.support.service import FakeBackend, serve_app
 
-POD = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": {"containers": []}}
-YAML_POD = "apiVersion: v1\nkind: Pod\nmetadata:\n  name: p\nspec:\n  containers: []\n"
+POD = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": {"containers": [{"name": "c"}]}}
+YAML_POD = "apiVersion: v1\nkind: Pod\nmetadata:\n  name: p\nspec:\n  containers: [{name: c}]\n"
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +41,7 @@ def test_workload_is_evaluated_as_its_pod(client: httpx.Client, version: str, ki
 
 
 def test_several_manifests_give_a_list_of_bounded_length(client: httpx.Client) -> None:
-    review = "kind: AdmissionReview\nrequest: {object: {kind: Pod, metadata: {name: q}, spec: {}}}"
+    review = "kind: AdmissionReview\nrequest: {object: {kind: Pod, metadata: {name: q}, spec: {containers: [{}]}}}"
     results = client.post("/v1/recommendations", content=f"{YAML_POD}---\nkind: ConfigMap\n---\n{review}").json()
     assert [result["pod"]["metadata"]["name"] for result in results] == ["p", "q"]
     pods = [POD | {"metadata": {"name": f"p{number}"}} for number in range(101)]
@@ -92,6 +92,7 @@ def test_yaml_timestamps_stay_strings(client: httpx.Client) -> None:
         (b"a: " + b"x" * 1_048_573, "expected a Pod"),  # Exactly at the limit.
         (b"[1]", "expected one object"),
         (b"a: &x [*x]", "aliases are recursive"),
+        (b"metadata: {name: web}\nspec: {template: {}}", "give the workload its kind"),
         (b"kind: Pod\n---\nkind: Pod\n", "spec: missing"),
         (b"kind: Pod\nspec: {containers: []}\nspec: {}\n", "duplicate key 'spec'"),
         (b'{"pod": {"kind": "' + b"x" * 9000 + b'", "spec": {}}}', f"only {'x' * 60}"),

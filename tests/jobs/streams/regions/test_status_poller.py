@@ -11,6 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from colocation_advisor.server.metrics.exposition import MetricsExporter
 from featurestore.store import regions as stored
 from featurestore.store.database import Store
+from featurestore.store.queries import read_source_health
 from jobs.config import ClusterSettings, KubernetesSettings, Settings, StoreSettings
 from jobs.runtime import request_counters
 from jobs.runtime.status_files import REGIONS_FILE, read_latest_regions
@@ -62,6 +63,21 @@ def test_polled_regions_are_written_to_store_and_file(api: KubeApi, tmp_path: Pa
         "j",
         1200,
     )
+
+
+@pytest.mark.slow
+def test_a_failing_api_and_its_recovery_show_in_the_health(api: KubeApi, tmp_path: Path) -> None:
+    cluster = ClusterSettings(name="c1", kubernetes=KubernetesSettings(kubeconfig=api.kubeconfig(tmp_path)))
+    store = Store(tmp_path / "s.duckdb")
+    work = RegionPoller([cluster], StoreSettings(path=store.path), tmp_path, interval=0.05)
+    work.start()
+    try:
+        for status, reason in ((None, ""), (401, "status_401"), (None, "")):
+            api.fault = lambda method, path, status=status: status
+            wait_for(lambda reason=reason: store.read(read_source_health)["reason"].to_pylist() == [reason])
+    finally:
+        work.close()
+    assert store.read(read_source_health)["errors_total"].to_pylist() == [1]
 
 
 def test_snapshot_is_fallback_without_a_valid_file(tmp_path: Path) -> None:
