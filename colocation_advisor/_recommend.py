@@ -37,7 +37,7 @@ def recommend(
         config: The settings file. The default is ``$COLOCATE_CONFIG``, or ``colocate.toml`` if it exists.
         cluster: Required if there are several clusters.
         namespace: Overrides the namespace in the manifest.
-        mode: ``observe``, ``prefer`` or ``require``. The pod's annotation takes precedence.
+        mode: ``observe``, ``declared``, ``prefer`` or ``require``. The pod's annotation takes precedence.
 
     Raises:
         BadInput: If an argument or the settings are invalid, no model has been published, or no node is known.

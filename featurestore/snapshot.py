@@ -199,6 +199,20 @@ TABLES: Mapping[str, pa.Schema] = {
         cpu_peak_cores=pa.float64(),
         has_restarted=pa.bool_(),  # Whether a pod began after another one had ended.
     ),
+    "workload_cpu": make_schema(  # The mean usage of one pod in the last day, and the number of windows behind it.
+        cluster=_TEXT,
+        workload=pa.string(),
+        cpu_cores=pa.float64(),
+        windows=pa.int64(),
+        has_requests=pa.bool_(),
+        is_bursty=pa.bool_(),
+    ),
+    "node_cpu": make_schema(  # Mean pods and usage in the newest five minutes. The workload '' is work outside pods.
+        cluster=_TEXT, node=_TEXT, workload=_TEXT, pods=pa.float64(), cpu_cores=pa.float64(), measured_at=TIME
+    ),
+    "node_paces": make_schema(  # See `featurestore.store.cpu_usage`. All rows of a cluster have one inflation.
+        cluster=_TEXT, node_type=pa.string(), pace=pa.float64(), inflation=pa.float64()
+    ),
     "concurrency": make_schema(  # Mean running activations and pods by function and node in the last hour.
         cluster=_TEXT,
         node=_TEXT,

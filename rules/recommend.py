@@ -14,7 +14,9 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from featurestore.array_types import Floats
 from featurestore.records.risks import Outlook
+from rules.affinity.best_nodes import prefer_best_nodes
 from rules.affinity.json_patch import json_patch, pointer_to
 from rules.affinity.merge import collect_additions, merge_into_pod
 from rules.affinity.node_terms import is_implied, limit_required_terms, name_best_nodes, uses_node_names
@@ -23,6 +25,7 @@ from rules.affinity.patch_agreement import (
     PodBurst,
     overrules_terms,
     pod_terms_suffice,
+    promote,
     reconcile,
     sum_node_weights,
     sum_pod_weights,
@@ -39,6 +42,7 @@ from rules.affinity.replica_spreading import (
     current_weights,
     default_spreading,
     find_spreading,
+    has_own_preferences,
     replica_selector,
     spreading_terms,
     static_weights,
@@ -64,9 +68,10 @@ from rules.hpa.plugin import IntentInput
 from rules.plugins.no_history import NAME as NO_HISTORY_RULE
 from rules.plugins.pod_affinity_filter import NAME as POD_AFFINITY_RULE
 from rules.plugins.pod_affinity_filter import labels_exclude_nodes
+from rules.plugins.schedulable import find_discouraged
 from rules.registry import RULES
 from rules.runner_interface import RuleResults, RuleRunner, SkipCause, run_sequentially
-from rules.view.policy_settings import Mode, Policy
+from rules.view.policy_settings import Mode, Policy, warn_unenforced
 from rules.view.view import View
 
 #: Number of best nodes listed in the pod's ``expected`` annotation, which other replicas read.
@@ -74,6 +79,16 @@ MAX_EXPECTED_NODES: Final = 5
 
 #: Rules whose advice is the same for all pods with equal resources and selectors. Their combination is memoised.
 _SHARED_RULES: Final = ("usable", "capacity", "own", "least_loaded", "most_free")
+
+#: The categories of the rules whose terms apply in mode declared.
+_DECLARED: Final = ("scheduler_check", "user_specified")
+
+#: What the required terms of each rule enforce.
+_REQUIREMENTS: Final[Mapping[str, str]] = {
+    "hardware": "the hardware that the pod's workflow requires",
+    "hosts": "the pod's host constraints",
+    "workflow": "the affinity that the pod's workflow requires",
+}
 
 #: Pods that are skipped for these reasons still lose the labels of a trial that did not enrol them.
 _SKIPPED_BUT_CLEANED: Final = ("daemonset", "pinned", "prewarm")
@@ -237,6 +252,20 @@ class Evaluation:
             for name, advice in self.advice_by_rule.items()
         )
 
+    def list_warnings(self) -> tuple[str, ...]:
+        """Return the warnings for the pod's creator: one for each mandatory requirement that is not enforced."""
+        if self.request.mode != "observe":
+            return ()
+        unenforced = [
+            requirement
+            for name, requirement in _REQUIREMENTS.items()
+            if name in self.advice_by_rule and any(map(is_required, self.advice_by_rule[name].terms))
+        ]
+        intents = self.request.inputs.get(IntentInput)
+        if intents is not None and intents.operations:
+            unenforced.append("the pod's hardware intents")
+        return tuple(warn_unenforced(self.request.pod.namespace, requirement) for requirement in unenforced)
+
     def to_recommendation(self) -> Recommendation:
         """Render the ranked nodes and the explanations."""
         affinity, patch = _PLAIN_JSON_DECODER.decode(msgspec.json.encode((self.affinity, self.patch)))
@@ -287,7 +316,7 @@ class Evaluation:
 
     def _list_avoided(self) -> tuple[str, ...]:
         advice = self.advice_by_rule.get("interference")
-        if advice is None or self.requirements_unmet:
+        if advice is None or self.requirements_unmet or self.request.mode == "declared":
             return ()
         return tuple((advice.details() or {}).get("avoided", ()))
 
@@ -367,7 +396,7 @@ def evaluate(
         return _skip(request, view, policy, decision)
 
     stale = is_stale(view, policy, at or view.at)
-    request, results = _run_rules(request, view, policy, runner, stale=stale)
+    request, results = _run_rules(request, replace(view, at=at or view.at), policy, runner, stale=stale)
     return _conclude(request, results, view, policy, decision, stale=stale)
 
 
@@ -396,7 +425,11 @@ def _conclude(
     """Turn the rules' advice into terms and a patch."""
     results = _accept_best_node(request, results, view, policy)
     plan = _plan_terms(request, results, view, policy, stale=stale)
-    affinity, patch = _build_patch(request, plan, view, policy, decision)
+    # Without learned terms, only the terms of a workflow select the advisor's labels.
+    needs_labels = request.mode != "declared" or request.identity.workflow is not None
+    affinity, patch = _build_patch(
+        request if needs_labels else replace(request, add_labels=False), plan, view, policy, decision
+    )
     return Evaluation(
         decision=decision,
         request=request,
@@ -525,6 +558,8 @@ def _accept_best_node(request: Request, outcome: _RuleOutcome, view: View, polic
     advice = outcome.advice_by_rule.get("interference")
     if advice is None or not outcome.combined.order.size or not request.identity.is_function or request.static:
         return outcome
+    if request.mode == "declared":
+        return outcome
     pod_weights = advice.encoded_weights()
     if pod_weights is None:
         return outcome
@@ -536,6 +571,8 @@ def _accept_best_node(request: Request, outcome: _RuleOutcome, view: View, polic
         return outcome
     if uses_karpenter(view.nodes) or _find_spreadings(request, view, policy):  # No term could name that node.
         return outcome
+    if has_own_preferences(request.pod, policy.label_prefix):
+        return outcome
     accepted = advice.accepting(int(outcome.combined.order[0])) or advice
     return replace(outcome, advice_by_rule={**outcome.advice_by_rule, advice.rule: accepted})
 
@@ -546,6 +583,7 @@ def _plan_terms(request: Request, outcome: _RuleOutcome, view: View, policy: Pol
         term
         for name, advice in outcome.advice_by_rule.items()
         if not outcome.requirements_unmet or RULES[name].category == "user_specified"
+        if request.mode != "declared" or RULES[name].category in _DECLARED
         for term in (advice.fallback_terms if name in outcome.combined.relaxed else advice.terms)
         if not stale or is_required(term)
     ]
@@ -553,20 +591,67 @@ def _plan_terms(request: Request, outcome: _RuleOutcome, view: View, policy: Pol
     if uses_karpenter(view.nodes):  # Before version 1.5, it adds no node for a pod that merely prefers a node name.
         terms = tuple(term for term in terms if is_required(term) or not uses_node_names(term))
     unsteered = Agreement(outcome.combined, Ranking((), _NO_NODES))
-    if stale or not outcome.satisfiable:
+    if stale or not outcome.satisfiable or request.mode == "declared":
         return _TermPlan(terms, unsteered)
 
     spreadings = _find_spreadings(request, view, policy)
     spreading = _spread_replicas(spreadings, request, outcome, terms, view)
     message = "anti-affinity among the replicas keeps them spread, even if some must run on a less suitable node"
     terms = (*terms, *spreading)
-    notes = (Reason("spreading", message),) if spreading else ()
+    notes: tuple[Reason, ...] = (Reason("spreading", message),) if spreading else ()
     if request.trial.withholds_learned_terms or not outcome.combined.order.size:
         return _TermPlan(terms, unsteered, notes)
-    # All replicas would get the same preference for the same nodes, and a manifest would soon be out of date.
-    ranks_nodes = request.identity.is_function and not spreadings and not request.static
-    agreement = _steer(request, outcome, terms, view, policy, ranks_nodes=ranks_nodes)
+    uses_load = any(advice.uses_load for advice in outcome.advice_by_rule.values())
+    obstacle = _explain_unranked(request, view, policy, uses_load=uses_load)
+    if obstacle and (uses_load or request.identity.is_function):
+        notes += (Reason("unranked", f"no node is preferred, because {obstacle}"),)
+    agreement = None
+    if uses_load and not obstacle:
+        agreement = _steer_by_load(request, outcome, terms, spreadings, view)
+    if agreement is None:
+        # All replicas of a function would get the same preference for the same nodes.
+        ranks_nodes = request.identity.is_function and not spreadings and not obstacle
+        agreement = _steer(request, outcome, terms, view, policy, ranks_nodes=ranks_nodes)
     return _TermPlan((*terms, *agreement.ranking.terms), agreement, notes)
+
+
+def _explain_unranked(request: Request, view: View, policy: Policy, *, uses_load: bool) -> str:
+    """Return why the pod must not get terms for the best nodes, or an empty string."""
+    if request.static:
+        return "a manifest outlives the present state of the cluster"
+    if has_own_preferences(request.pod, policy.label_prefix, except_zones=uses_load):
+        return "the pod's own preferred affinity or spreading comes first"
+    if uses_load and uses_karpenter(view.nodes):
+        return "Karpenter cannot add a node for a pod that names nodes; expect little gain in this cluster"
+    return ""
+
+
+def _steer_by_load(
+    request: Request,
+    outcome: _RuleOutcome,
+    terms: Sequence[ResolvedTerm],
+    spreadings: Sequence[Spreading],
+    view: View,
+) -> Agreement | None:
+    """Name the best nodes for a pod of a service or a Job, and rank the expected one first."""
+    if any(isinstance(term, PreferredNodeTerm) for term in terms):  # Such as an optional hardware intent.
+        return None
+    combined = outcome.combined
+    pod_weights = sum(_list_learned_weights(outcome), sum_pod_weights(terms, request, view))
+    is_suitable = pod_weights == pod_weights[combined.order].max()  # Node terms must not cancel the pod terms.
+    is_suitable &= ~find_discouraged(view.nodes, request.pod.tolerations) & ~view.nodes.is_short_of_memory
+    ranking = prefer_best_nodes(request, view, combined, spreadings, is_suitable)
+    if ranking is None:
+        return None
+    position = int(np.argmax(combined.order == ranking.top[0]))
+    message = "a node that adds less time comes later, to keep pods spread or to spare a tainted or crowded node"
+    notes = (Reason("patch", message),) if position else ()
+    return Agreement(promote(combined, position), ranking, position, notes)
+
+
+def _list_learned_weights(outcome: _RuleOutcome) -> list[Floats]:
+    by_rule = (advice.encoded_weights() for advice in outcome.advice_by_rule.values())
+    return [weights for weights in by_rule if weights is not None]
 
 
 def _steer(
@@ -581,8 +666,7 @@ def _steer(
     """Express the ranking as node terms if `ranks_nodes` is set, and make it agree with the patch's other terms."""
     combined = outcome.combined
     scores = outcome.combined.sorted_scores
-    by_rule = (advice.encoded_weights() for advice in outcome.advice_by_rule.values())
-    learned = [weights for weights in by_rule if weights is not None]
+    learned = _list_learned_weights(outcome)
     pod_weights = sum(learned, sum_pod_weights(terms, request, view))
     if learned and view.inputs.get(PodBurst) is not None and pod_terms_suffice(combined, pod_weights):
         ranks_nodes = False

@@ -12,7 +12,8 @@ from rules.framework.advice import Advice
 from rules.framework.request import Request
 from rules.hosts.plugin import apply_host_constraints
 from rules.hpa.plugin import filter_hardware_intents
-from rules.plugins.interference import score_interference
+from rules.plugins.added_time import score_added_time
+from rules.plugins.interference import avoid_interference
 from rules.plugins.latency import score_latency
 from rules.plugins.least_loaded import score_least_loaded, score_most_free
 from rules.plugins.no_history import score_no_history
@@ -70,7 +71,9 @@ RULES: Final[Mapping[str, RegisteredRule]] = {
     # Prefer nodes near the Services that the function uses.
     "service": RegisteredRule("preference", prefer_service_locality),
     # Avoid functions that slow the pod or are slowed by it.
-    "interference": RegisteredRule("learned", score_interference),
+    "interference": RegisteredRule("learned", avoid_interference),
+    # Prefer the nodes on which the pod adds the least time, to itself and to its neighbours.
+    "added_time": RegisteredRule("learned", score_added_time),
     # Prefer empty nodes for a function that has no history, so that it can be measured.
     "unknown": RegisteredRule("learned", score_no_history),
     # Break ties in favour of nodes on which the pod would meet no open finding.

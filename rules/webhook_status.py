@@ -22,7 +22,7 @@ from pipeline.workload_names import WorkloadName, replace_names
 from rules.affinity.pod_terms import find_term_obstacle
 from rules.plugins.interference import FOLLOWS_LOAD
 from rules.view.function_arrays import namespace_of
-from rules.view.policy_settings import Policy
+from rules.view.policy_settings import ADVISING_MODES, Policy
 from rules.view.snapshot_conversion import read_load_pairs, read_workloads, select_cluster
 
 #: The rule ``interference`` decides this for each pod, from the pods that run at that time.
@@ -125,7 +125,9 @@ class _Checker:
         if finding.slowdown is not None and finding.slowdown < self._policy.min_slowdown:
             return WebhookStatus(False, "The mean latency rises too little for the webhook to act. Follow the plan.")
         if (finding.victim, finding.aggressor) in self._withheld:
-            return WebhookStatus(False, f"The webhook adds no term, because {FOLLOWS_LOAD}. Follow the plan.")
+            return WebhookStatus(
+                False, f"The webhook adds no anti-affinity, because {FOLLOWS_LOAD}. Follow the plan."
+            )
         sides = []
         for name, other in ((finding.victim, finding.aggressor), (finding.aggressor, finding.victim)):
             sides += [self._check_pods(name, namespace, other) for namespace in sorted(self._namespaces_of(name))]
@@ -171,12 +173,15 @@ class _Checker:
                 f"Pods in {namespace} are never changed, because advice.excluded_namespaces lists it."
             )
             return obstacles
-        if policy.namespaces.get(namespace) == "observe":
+        mode = policy.mode_of(namespace, None)
+        effect = "only observes" if mode == "observe" else "applies only declared requirements"
+        if mode not in ADVISING_MODES and namespace in policy.namespaces:
+            place = namespace if mode == "observe" else f"in {namespace}"
             obstacles["advice.namespaces"] = (
-                f"The webhook only observes {namespace}: set its mode in advice.namespaces to prefer."
+                f"The webhook {effect} {place}: set its mode in advice.namespaces to prefer."
             )
-        elif policy.mode_of(namespace, None) == "observe":
-            obstacles["advice.mode"] = "The webhook only observes: set advice.mode (Helm value mode) to prefer."
+        elif mode not in ADVISING_MODES:
+            obstacles["advice.mode"] = f"The webhook {effect}: set advice.mode (Helm value mode) to prefer."
         if self._is_stale:
             obstacles["advice.stale_after"] = "The snapshot is older than advice.stale_after: run colocate learn."
         return obstacles

@@ -4,7 +4,6 @@ import json
 import re
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -13,8 +12,7 @@ import pyarrow as pa
 
 from benchmarks.gain.world import DAY, NODES, ZONES, Change, Run, World
 from colocation_advisor._training import CLUSTER, train_model
-from diagnosis.problems.published import encode_plan, read_evidence
-from featurestore.array_types import Floats, Ints
+from diagnosis.problems.published import read_evidence
 from featurestore.records import finding_parts
 from featurestore.records.finding_parts import Action, ActionKind
 from featurestore.records.findings import Findings
@@ -22,24 +20,16 @@ from featurestore.records.hourly_loss import RETENTION
 from featurestore.snapshot import Snapshot
 from jobs.history.assessment import AssessmentOptions, assess
 from pipeline.importers.frames import convert_windows
-from pipeline.objects import pod_from_mapping
 from pipeline.objects.cluster_state import ClusterState
-from pipeline.records import Batch, KubeContext, Pod, Taint
+from pipeline.records import Batch, KubeContext, Taint
 from rules.affinity.node_terms import HOSTNAME
 from rules.affinity.pod_terms import split_weight
-from rules.recommend import evaluate
 from rules.remedies.options.batch_pool import TAINT
 from rules.remedies.options.dedicate_nodes import build_placement
-from rules.request_builder import build_request
-from rules.view.policy_settings import Policy
-from rules.view.updates import Changes, apply_changes
-from rules.view.view import load_view
 from tests.support import plan_clusters
 
-_PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
+PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
 _CONSENT: Final = {"annotations": {"colocation.internal/allow-batch-pool": "true"}}
-#: To save time, the webhook's terms are reused for this many minutes. Only the weights among replicas would change.
-_REUSE_MINUTES: Final = 180
 
 
 class Model(NamedTuple):
@@ -67,16 +57,6 @@ def make_plan(run: Run, model: Model, *, has_consent: bool, for_teams: bool = Fa
     return findings, time.process_time() - starts[0]
 
 
-def publish(run: Run, model: Model) -> Snapshot:
-    """Return the snapshot with the service's findings, which say where the webhook may add terms."""
-    state = _read_state(run, has_consent=False)
-    options = AssessmentOptions(read_state=lambda: state)
-    findings = assess(read_evidence(model.snapshot, CLUSTER, RETENTION), model.windows, options)
-    rows = [{"cluster": CLUSTER, "document": encode_plan(findings)}]
-    plans = pa.Table.from_pylist(rows, model.snapshot["plans"].schema)
-    return replace(model.snapshot, tables={**model.snapshot.tables, "plans": plans})
-
-
 def _name_nodes(run: Run) -> list[str]:
     return [f"node-{number}" for number in run.world.machine[: len(run.cores), run.end - 1]]
 
@@ -100,11 +80,12 @@ def _describe_placement(run: Run, number: int) -> dict[str, Any]:
         weights = split_weight(int(run.change.avoids[number][other]))
         terms += [{"weight": weight, "podAffinityTerm": term} for weight in weights]
     if terms:
-        spec.setdefault("affinity", {})["podAntiAffinity"] = {_PREFERRED: terms}
+        spec.setdefault("affinity", {})["podAntiAffinity"] = {PREFERRED: terms}
     return spec
 
 
-def _describe(run: Run, number: int, nodes: Sequence[str]) -> list[dict[str, Any]]:
+def describe_workload(run: Run, number: int, nodes: Sequence[str]) -> list[dict[str, Any]]:
+    """Return a workload's controller, and a pod on each of the nodes."""
     workload = run.world.with_agents[number]
     fields = {"ports": [{"containerPort": 80}]} if workload.role == "service" else {}
     limit = f"{run.limit[number] * 1000:.0f}m" if np.isfinite(run.limit[number]) else None
@@ -124,17 +105,17 @@ def _read_state(run: Run, *, has_consent: bool) -> ClusterState:
             manifest["spec"] = {"taints": [msgspec.structs.asdict(taint)]}
     for number, workload in enumerate(world.with_agents):
         nodes = [names[node] for node in run.node[world.owner == number] if node >= 0]
-        described = _describe(run, number, list(names.values()) if workload.role == "agent" else nodes)
+        described = describe_workload(run, number, list(names.values()) if workload.role == "agent" else nodes)
         if has_consent and workload.role in ("batch", "worker"):
             described = plan_clusters.edited(described, _CONSENT)
         objects += described
     return plan_clusters.read_state(objects, KubeContext("sim"))
 
 
-def _read_terms(world: World, affinity: dict[str, Any]) -> Iterator[tuple[int, int, str]]:
+def read_terms(world: World, affinity: dict[str, Any]) -> Iterator[tuple[int, int, str]]:
     """Yield the avoided workload, the weight and the topology of each preferred term."""
     apps = [name.split("/")[2] for name in world.names]
-    for entry in (affinity.get("podAntiAffinity") or {}).get(_PREFERRED) or ():
+    for entry in (affinity.get("podAntiAffinity") or {}).get(PREFERRED) or ():
         term = entry["podAffinityTerm"]
         app = term["labelSelector"]["matchLabels"]["app"]
         if app in apps:
@@ -192,68 +173,7 @@ def _edit_workload(world: World, change: Change, step: finding_parts.Change) -> 
     elif "podAntiAffinity" in text:
         affinity, _ = json.JSONDecoder().raw_decode(text.split('"affinity":')[1].lstrip())
         change.avoids[number] = np.zeros(len(world.names))
-        for other, weight, _ in _read_terms(world, affinity):
+        for other, weight, _ in read_terms(world, affinity):
             change.avoids[number][other] += weight
     else:
         raise ValueError(f"the scorer cannot apply {step}")
-
-
-class Webhook:
-    """The product's rules for every new pod, in mode prefer and across namespaces, with the first day's model."""
-
-    def __init__(self, world: World, snapshot: Snapshot) -> None:
-        selectors = []
-        for name in world.names:
-            selector = {"matchLabels": {"app": name.split("/")[2]}}
-            selectors.append({"cluster": CLUSTER, "workload": name, "selector": json.dumps(selector)})
-        tables = {**snapshot.tables, "selectors": pa.Table.from_pylist(selectors, snapshot["selectors"].schema)}
-        nodes = _read_state(world.history, has_consent=False).nodes
-        self._world = world
-        self._policy = Policy(mode="prefer", across_namespaces=frozenset("*"))
-        self._view = load_view(replace(snapshot, tables=tables), CLUSTER, snapshot.created, nodes=nodes, pods=[])
-        self._manifests = [_describe(world.history, number, [""])[1] for number in range(len(world.names))]
-        self._records = list(map(pod_from_mapping, self._manifests))
-        self._placement = np.full(len(world.owner), -1)
-        self._period = -1
-        self._terms: dict[int, list[tuple[int, int, str]]] = {}
-
-    def __call__(self, run: Run, number: int, minute: int) -> tuple[Floats, Floats]:
-        """See `benchmarks.gain.world.Webhook`."""
-        if minute // _REUSE_MINUTES != self._period:
-            self._period = minute // _REUSE_MINUTES
-            self._terms = {}
-        if number not in self._terms:
-            self._terms[number] = self._evaluate(run, number)
-        weights = np.zeros(len(run.count))
-        repulsion = np.zeros(len(run.cores))
-        zone = np.arange(len(run.cores)) % ZONES
-        for other, weight, key in self._terms[number]:
-            if other != number:
-                weights[other] += weight
-                continue
-            replicas = run.spread[number]
-            if key == plan_clusters.ZONE:
-                replicas = np.bincount(zone, replicas)[zone]
-            repulsion += 2 * weight * replicas  # The terms of the running replicas count too.
-        return weights, repulsion
-
-    def _evaluate(self, run: Run, number: int) -> list[tuple[int, int, str]]:
-        moved = np.flatnonzero(self._placement != run.node)
-        changes = Changes(added=self._bind(moved, run.node), removed=self._bind(moved, self._placement))
-        self._view = apply_changes(self._view, self._view.at, changes)
-        self._placement = run.node.copy()
-        pod = self._records[number]
-        request = build_request(
-            self._manifests[number], pod, self._view, namespace=pod.namespace, cluster=CLUSTER, policy=self._policy
-        )
-        result = evaluate(request, self._view, self._policy, decision="d")
-        affinity = json.loads(msgspec.json.encode(result.affinity))
-        if "nodeAffinity" in affinity:
-            raise ValueError("the scorer cannot apply node affinity from the webhook")
-        return list(_read_terms(self._world, affinity))
-
-    def _bind(self, replicas: Ints, placement: Ints) -> tuple[Pod, ...]:
-        names = _name_nodes(self._world.history)
-        running = replicas[placement[replicas] >= 0]
-        places = zip(self._world.owner[running], placement[running], strict=True)
-        return tuple(msgspec.structs.replace(self._records[number], node=names[node]) for number, node in places)

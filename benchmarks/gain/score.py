@@ -1,7 +1,7 @@
 """Score the plan and the webhook by the request time that they win back. All latency here is simulated.
 
 Each case takes about three CPU minutes. ``COLOCATION_GAIN_CASES`` names other cases, separated by commas; see
-`benchmarks.gain.world`. Develop with the seeds 1 to 5, never with those of `CASES`. If ``COLOCATION_OUTPUT`` is set,
+`benchmarks.gain.world`. Develop with the seeds 1 to 5, never with the reported ones. If ``COLOCATION_OUTPUT`` is set,
 the trained models are kept there and used again, so empty it after a change to an estimator.
 ``COLOCATION_GAIN_ARMS`` selects among the arms ``consent``, ``no-consent`` (with the former) and ``webhook``.
 """
@@ -9,14 +9,16 @@ the trained models are kept there and used again, so empty it after a change to 
 import hashlib
 import os
 import pickle
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import numpy as np
 import pandas as pd
 
-from benchmarks.gain import advisor
+from benchmarks.gain import advisor, webhook
+from benchmarks.gain.rivals import RIVALS
 from benchmarks.gain.world import DAY, Change, Outcome, Run, World
 from benchmarks.reporting import Figure
 from featurestore.records.finding_parts import Action, ActionKind
@@ -31,17 +33,62 @@ CASES: Final = (
     "kube-hot-1007-light",
     "even-hot-1008-light",
 )
+PLACEMENT_CASES: Final = (
+    *("kube-hot-13301", "kube-mixed-13302", "kube-hot-13307-light", "kube-mixed-13308-light"),
+    *("even-hot-13303", "even-mixed-13304", "even-hot-13309-light", "even-mixed-13310-light"),
+    *("stock-hot-13305", "stock-mixed-13306", "stock-hot-13311-light", "stock-mixed-13312-light"),
+)
 
 
 def run(scale: float) -> list[Figure]:
     """Score each case, and summarise them. A `scale` below 1 takes fewer cases."""
-    cases = os.environ.get("COLOCATION_GAIN_CASES", ",".join(CASES)).split(",")
     arms = os.environ.get("COLOCATION_GAIN_ARMS", "consent,no-consent,webhook").split(",")
+    figures: list[Figure] = []
+    if "consent" in arms:
+        figures += summarise(_score_cases(CASES, scale, lambda case: score_case(case, arms)))
+    if "webhook" in arms:
+        figures += _summarise_placement(_score_cases(PLACEMENT_CASES, scale, _score_placement))
+    return figures
+
+
+def _score_cases(default: Sequence[str], scale: float, score: Callable[[str], dict[str, float]]) -> pd.DataFrame:
+    cases = os.environ.get("COLOCATION_GAIN_CASES", ",".join(default)).split(",")
     rows = {}
     for case in cases[: max(round(scale * len(cases)), 1)]:
-        rows[case] = score_case(case, arms)
+        rows[case] = score(case)
         print(case, {name: round(float(value), 3) for name, value in rows[case].items()}, flush=True)
-    return list(summarise(pd.DataFrame(rows).T))
+    return pd.DataFrame(rows).T.astype(float)
+
+
+def _score_placement(case: str) -> dict[str, float]:
+    """Compare the webhook and each rival with the default scheduler."""
+    world = World(case)
+    nothing = world.measure(Change())
+    snapshot = webhook.publish(world, train(case, world.history))
+    outcome = world.measure(Change(placer=partial(webhook.Webhook, snapshot)), draws=2)
+    scores = {
+        "gain": 1 - outcome.lost_h / nothing.lost_h,
+        "batch throughput": outcome.batch_work / nothing.batch_work - 1,
+        "pile": outcome.pile - nothing.pile,
+        "zones": outcome.zones - nothing.zones,
+        "more Pending": outcome.pending_share - nothing.pending_share,
+    }
+    for name, rival in RIVALS.items():
+        scores[name] = 1 - world.measure(Change(placer=rival), draws=1).lost_h / nothing.lost_h
+    return scores
+
+
+def _summarise_placement(table: pd.DataFrame) -> Iterator[Figure]:
+    means = table.mean()
+    yield _limit("Webhook: share of the lost time won back, mean", means["gain"], lowest=0.11)
+    yield _limit("The same, worst", table["gain"].min(), lowest=-0.05)
+    yield _limit("That mean over Koordinator's", means["gain"] / means["Koordinator"], lowest=1.3)
+    yield _limit("Webhook: change in batch throughput, mean", means["batch throughput"], lowest=-0.02)
+    yield _limit("Rise in the share of a service's replicas on its fullest node, mean", means["pile"], highest=0.04)
+    yield Figure("Change in the number of a service's zones, mean", means["zones"], "")
+    yield Figure("Webhook: further share of Pending pods, worst", table["more Pending"].max(), "")
+    for name in RIVALS:
+        yield Figure(f"{name}: share won back, mean", means[name], "", note=f"worst {table[name].min():.2f}")
 
 
 def train(case: str, history: Run) -> advisor.Model:
@@ -72,9 +119,6 @@ def score_case(case: str, arms: Collection[str]) -> dict[str, float]:
     if "no-consent" in arms:
         _, figures = _score_plan(world, model, nothing, has_consent=False)
         scores |= {f"no consent: {name}": value for name, value in figures.items()}
-    if "webhook" in arms:
-        webhook = advisor.Webhook(world, advisor.publish(world.history, model))
-        scores["webhook's gain"] = 1 - world.measure(Change(webhook=webhook)).lost_h / nothing.lost_h
     return scores
 
 
@@ -118,24 +162,7 @@ def _compare(outcome: Outcome, nothing: Outcome, plan: Sequence[Action]) -> dict
 
 
 def summarise(table: pd.DataFrame) -> Iterator[Figure]:
-    """Yield the figures of a table of `score_case`."""
-    table = table.astype(float)
-    if "gain" in table:
-        yield from _summarise_plans(table)
-    if "webhook's gain" in table:
-        yield from _summarise_webhook(table["webhook's gain"])
-
-
-def _summarise_webhook(gains: "pd.Series[float]") -> Iterator[Figure]:
-    yield _limit("The webhook's gain, mean", gains.mean(), lowest=-0.01)
-    yield _limit("The same, worst", gains.min(), lowest=-0.15)
-    light = gains[gains.index.str.fullmatch("even-.*-light")]
-    if len(light):
-        yield _limit("The same on equal nodes with little background work, worst", light.min(), lowest=-0.04)
-
-
-def _summarise_plans(table: pd.DataFrame) -> Iterator[Figure]:
-    """Means leave out the light cases, where a pool gains little."""
+    """Yield the figures of a table of `score_case`. Means leave out the light cases, where a pool gains little."""
     usual = table[~table.index.str.endswith("light")]
 
     def of_both(name: str) -> "pd.Series[float]":

@@ -14,7 +14,7 @@ import copy
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 import numpy as np
 import pandas as pd
@@ -37,13 +37,38 @@ _SHRUNK: Final = DAY + 30
 _HEAT: Final = {"cool": 0.6, "mixed": 1.0, "hot": 1.3}
 _TRAITS: Final = ("memory_gb", "disk_mb", "disk_ops", "threads", "sibling", "stalls", "cache")
 #: The CPU requests of the DaemonSets on each node.
-_AGENT_REQUESTS: Final = 0.5
+AGENT_REQUESTS: Final = 0.5
 #: The pods that a node holds besides those of the DaemonSets, and the same in the layout ``stock``.
 _SLOTS: Final = 105
 _STOCK_SLOTS: Final = 45
 
-#: Given a workload and the minute, returns its new pod's anti-affinity by workload, and its repulsion from each node.
-Webhook = Callable[["Run", int, int], tuple[Floats, Floats]]
+
+class Steering(NamedTuple):
+    """What changes the scheduler's choice for one pod.
+
+    Attributes:
+        avoids: The weights of the pod's preferred anti-affinity, by the other workload.
+        repulsion: The weight of its anti-affinity to its own replicas, by node.
+        preference: The weights of its preferred node affinity, by node.
+        bonus: The score of a further scheduler plugin, by node.
+        node: The choice of another scheduler.
+    """
+
+    avoids: Floats | None = None
+    repulsion: Floats | float = 0.0
+    preference: Floats | float = 0.0
+    bonus: Floats | float = 0.0
+    node: int | None = None
+
+
+class Placer(Protocol):
+    """A webhook or a scheduler plugin, for one run."""
+
+    def admit(self, replicas: list[int], minute: int) -> None:
+        """Learn of the pods that start in a minute, before any of them is bound."""
+
+    def steer(self, replica: int, minute: int) -> Steering:
+        """Return the steering for a pod that is bound now."""
 
 
 @dataclass
@@ -69,7 +94,7 @@ class Change:
     prefers: dict[int, list[int]] = field(default_factory=dict)
     tainted: dict[int, list[int]] = field(default_factory=dict)
     pool: list[int] = field(default_factory=list)
-    webhook: Webhook | None = None
+    placer: Callable[["Run"], Placer] | None = None
 
 
 class Outcome(NamedTuple):
@@ -82,6 +107,8 @@ class Outcome(NamedTuple):
         batch_work: The work that batch pods did.
         queue_work: The work that queue workers did.
         pending_share: The share of the new pods that fitted on no node.
+        pile: The mean share of a service's replicas on its fullest node, among those with several.
+        zones: The mean number of zones of those services.
     """
 
     lost_h: float
@@ -91,6 +118,8 @@ class Outcome(NamedTuple):
     queue_work: float
     restarts: float
     pending_share: float
+    pile: float
+    zones: float
 
 
 @njit(cache=True)  # type: ignore[untyped-decorator]
@@ -102,7 +131,7 @@ def _choose_node(
     allowed: Mask,
     repulsion: Floats,
     preference: Floats,
-    is_shunned: Mask,
+    bonus: Floats,
     noise: Floats,
 ) -> tuple[int, bool]:
     """Return a node, and whether the pod fits. As in clustersim, a pod that would be Pending runs anyway."""
@@ -110,7 +139,7 @@ def _choose_node(
     fits = allowed & (share <= 1) & has_slot
     if not fits.any():
         return int(np.where(allowed, share + 9 * ~has_slot, np.inf).argmin()), False
-    score = -300 * is_shunned - 100 * share  # LeastAllocated plus BalancedAllocation, if CPU is scarcer than memory
+    score = bonus - 100 * share  # LeastAllocated plus BalancedAllocation, if CPU is scarcer than memory
     if is_stock:
         score += 5 * noise - 0.6 * pods - 10 * replicas
     else:
@@ -230,6 +259,10 @@ class World:
         # On a disk that is never full, the traffic is in proportion to the work that is done.
         work = sim._model_hardware(rows | {"disk_mb": np.full(1, 0.001, np.float32)}).disk
         is_worker = self.read("role")[rows["workload"]] == "worker"
+        placed = run.placed[:, self.samples[::6], None]
+        by_service = (placed[self.owner == number] for number in np.flatnonzero(self.is_service))
+        counts = np.vstack([(nodes == np.arange(len(run.cores))).sum(axis=0) for nodes in by_service])
+        counts = counts[counts.sum(axis=1) > 1]
         return Outcome(
             lost_h=lost.sum(),
             measured_lost_h=lost[self.read("measured")].sum(),
@@ -238,6 +271,8 @@ class World:
             queue_work=work[is_worker].sum(),
             restarts=run.restarts,
             pending_share=run.unfit / run.starts,
+            pile=np.mean(counts.max(axis=1) / counts.sum(axis=1)),
+            zones=sum(counts[:, zone::ZONES].any(axis=1).mean() for zone in range(ZONES)),
         )
 
 
@@ -282,7 +317,7 @@ class Run:
         self.terms: dict[int, Floats | None] = {}
         self.placed, self.births = np.full((2, replicas, _LENGTH), -1, np.int16)
         self.cores = world.cores
-        self.requested = np.full(NODES, _AGENT_REQUESTS)
+        self.requested = np.full(NODES, AGENT_REQUESTS)
         self.pods = np.zeros(NODES)
         #: By workload and node: all pods, those of the current revision, and the weight of the terms against it.
         self.count, self.spread, self.repelled = np.zeros((3, len(world.names), NODES))
@@ -298,7 +333,7 @@ class Run:
         self.unfit = 0
         self.starts = 0
         self.cores = np.append(self.cores, change.nodes)
-        self.requested = np.append(self.requested, [_AGENT_REQUESTS] * added)
+        self.requested = np.append(self.requested, [AGENT_REQUESTS] * added)
         self.pods = np.pad(self.pods, (0, added))
         for name in ("count", "spread", "repelled"):
             setattr(self, name, np.pad(getattr(self, name), ((0, 0), (0, added))))
@@ -325,6 +360,7 @@ class Run:
         """Start and stop the pods that are due in some minutes."""
         world = self.world
         self.end = end
+        placer = self.change.placer(self) if self.change.placer else None
         for minute in range(begin, end):
             for number in world.rollouts.get(minute, []) + self.own_rollouts.get(minute, []):
                 replicas = np.flatnonzero(world.owner == number).tolist()
@@ -344,10 +380,12 @@ class Run:
                 self.restarts += int(np.count_nonzero(~world.is_job[world.owner[evicted]]))
             order = sorted(due)
             self.rng.shuffle(order)
+            if placer:
+                placer.admit([replica for replica in order if world.wanted[replica, minute]], minute)
             for replica in order:
                 self._stop(replica)
                 if world.wanted[replica, minute]:
-                    self._start(replica, minute)
+                    self._start(replica, minute, placer.steer(replica, minute) if placer else Steering())
             self.placed[:, minute] = self.node
             self.births[:, minute] = self.born
 
@@ -378,6 +416,12 @@ class Run:
         rows["batch"] = world.is_batch[rows["workload"]]
         return rows
 
+    def measure_usage(self, minutes: Ints) -> sim.Rows:
+        """Return the rows of `describe` for past minutes, with their ``cpu`` usage as monitoring measures it."""
+        rows = self.describe(minutes)
+        error = np.random.default_rng([self.world.seed, minutes[0]]).lognormal(0, 0.04, len(rows["node"]))
+        return rows | {"cpu": sim._model_hardware(rows).cpu * error}
+
     def _describe_pods(self, minutes: Ints) -> dict[str, Any]:
         world = self.world
         replica, step = np.nonzero(self.placed[:, minutes] >= 0)
@@ -400,14 +444,11 @@ class Run:
             self._account(replica, -1)
             self.node[replica] = -1
 
-    def _start(self, replica: int, minute: int) -> None:
+    def _start(self, replica: int, minute: int, steering: Steering) -> None:
         world = self.world
         number = world.owner[replica]
-        terms = self.change.avoids.get(number)
-        repulsion = self.repelled[number]
-        if self.change.webhook:
-            terms, among_replicas = self.change.webhook(self, number, minute)
-            repulsion = repulsion + among_replicas
+        terms = self.change.avoids.get(number, steering.avoids)
+        repulsion = self.repelled[number] + steering.repulsion
         if terms is not None:
             repulsion = repulsion + terms @ self.count
         is_stock = world.layout == "stock"
@@ -418,11 +459,11 @@ class Run:
             (self.count if is_stock else self.spread)[number],
             self.allowed[number],
             repulsion,
-            self.preference[number],
-            self.is_shunned[number],
+            self.preference[number] + steering.preference,
+            steering.bonus - 300.0 * self.is_shunned[number],
             self.rng.standard_normal(len(self.cores)),
         )
-        self.node[replica] = node
+        self.node[replica] = node if steering.node is None else steering.node
         self.terms[replica] = terms
         self.born[replica] = minute or -99
         self.held[replica] = self.request[number]

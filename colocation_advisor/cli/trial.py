@@ -230,7 +230,8 @@ def _select_scope(
 def _describe_mode(settings: "Settings", namespace: str) -> str:
     """Say what the configured mode means for new pods once a trial no longer decides."""
     mode = settings.advice.namespaces.get(namespace, settings.advice.mode)
-    effect = "changes no pod" if mode == "observe" else "adds placement advice"
+    effects = {"observe": "changes no pod", "declared": "applies only declared requirements"}
+    effect = effects.get(mode, "adds placement advice")
     return f"The {'configured' if namespace else 'default'} mode there is {mode}, which {effect}."
 
 

@@ -1,4 +1,4 @@
-# How the webhook treats new pods: observe (change nothing), prefer or require.
+# How the webhook treats new pods: observe (change nothing), declared (apply only declared requirements), prefer or require.
 # With scan, the chart installs no webhook and no history, only a CronJob that runs `colocate scan`.
 mode: observe
 

@@ -19,6 +19,7 @@ from featurestore.registry.models import PUBLISHED_TABLES
 from featurestore.registry.snapshot_file import OutdatedSnapshot, is_damaged, load_snapshot, write_snapshot
 from featurestore.snapshot import TABLES, Snapshot
 from featurestore.store import damaged_files, incident_queries, loss_queries, queries, regions
+from featurestore.store.cpu_usage import read_cpu_usage
 from featurestore.store.database import Store
 from featurestore.store.workload_peaks import read_peaks
 from pipeline.errors import BadInput
@@ -171,6 +172,7 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
         "nodes": queries.query_arrow(con, _NODES, recent),
         "placements": queries.query_arrow(con, _PLACEMENTS),
         "peaks": read_peaks(con, at - timedelta(days=1), at),
+        **read_cpu_usage(con, at),
         "selectors": queries.query_arrow(con, _SELECTORS),
         "function_origins": queries.query_arrow(con, _FUNCTION_ORIGINS),
         "workflows": queries.query_arrow(con, _WORKFLOWS),

@@ -119,7 +119,10 @@ class AdviceSettings(SettingsGroup):
 
     mode: Mode = Field(
         "observe",
-        description="observe: record only; prefer: add preferred rules; require: add required rules if confident",
+        description=(
+            "observe: record only; declared: apply only declared requirements; prefer: add preferred rules;"
+            " require: add required rules if confident"
+        ),
     )
     namespaces: dict[str, Mode] = Field(default_factory=dict, description="mode overrides by namespace")
     label_prefix: str = Field(

@@ -161,7 +161,7 @@ def reconcile(
         return Agreement(combined, ranking)
     ranking = replace(ranking, top=order[choices[scores[choices] >= scores[first] - PERCENT]])
     note = Reason("patch", _explain(nodes.names[order[0]], nodes.names[order[first]], totals[0], totals[first]))
-    return Agreement(_promote(combined, first), ranking, first, (note,))
+    return Agreement(promote(combined, first), ranking, first, (note,))
 
 
 def _to_selection(term: PodTerm, request: Request) -> PodSelection:
@@ -190,7 +190,7 @@ def _narrow(ranking: Ranking, best: str) -> Ranking:
     return replace(ranking, tiers=ranking.tiers[:-1] or (prefer_node(best, 1),))
 
 
-def _promote(combined: Combined, position: int) -> Combined:
+def promote(combined: Combined, position: int) -> Combined:
     """Rank one node first, and lower the scores of the nodes that it passes to just below its own."""
     if not position:
         return combined

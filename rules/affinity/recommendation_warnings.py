@@ -10,6 +10,7 @@ from rules.framework.request import Request
 from rules.framework.result_combination import Combined
 from rules.runner_interface import SkipCause
 from rules.view.node_arrays import Nodes
+from rules.view.policy_settings import ADVISING_MODES
 from rules.view.view import View
 
 
@@ -71,10 +72,12 @@ def general_reasons(request: Request, view: View, combined: Combined, stale: boo
         yield Reason("unknown_value", message)
     if request.mode == "observe":
         yield Reason("mode", "the mode is observe, so this recommendation is not applied to the pod")
+    if request.mode == "declared":
+        yield Reason("mode", "the mode is declared, so only declared requirements are applied to the pod")
     if other_cluster := request.constraints.other_cluster:
         message = f"{workflow} targets cluster {other_cluster}, not {request.cluster}, so interference is ignored"
         yield Reason("cluster", message)
-    if request.mode != "observe" and (autoscalers := list_autoscalers(view)):
+    if request.mode in ADVISING_MODES and (autoscalers := list_autoscalers(view)):
         yield Reason("autoscaler", f"this cluster uses {' and '.join(autoscalers)}; {AUTOSCALER_WARNING}")
     if stale:
         problem = "cannot be read" if view.created == NEVER else f"from {format_minute(view.created)} UTC is too old"

@@ -17,13 +17,15 @@ from typing import Any, Final
 
 import numpy as np
 
-from featurestore.array_types import Floats, Mask
+from featurestore.array_types import Floats, Ints, Mask
 from pipeline.objects.workloads import REVISION_LABELS
-from pipeline.records import Labels
+from pipeline.records import Labels, Requirement
 from rules.affinity.node_terms import HOSTNAME
 from rules.affinity.pod_terms import split_weight
 from rules.framework.advice import PodTerm, user_terms
+from rules.framework.request import PendingPod
 from rules.view.node_arrays import Nodes
+from rules.view.view import View
 from rules.view.workloads import LabelSelector
 
 ZONE: Final = "topology.kubernetes.io/zone"
@@ -59,6 +61,14 @@ class Spreading:
     topology_key: str
     max_skew: int
     declared: bool
+
+    def count_replicas(self, pod: PendingPod, view: View) -> Ints:
+        """Count the bound replicas on each node."""
+        shared = ((key, pod.labels[key]) for key in self.match_label_keys if key in pod.labels)
+        equal = (Requirement(key, "In", (value,)) for key, value in (*self.selector.labels, *shared))
+        groups = view.pods.groups
+        selected = groups.index.select_in_namespace((*equal, *self.selector.requirements), pod.namespace)
+        return groups.count_by_node(selected, len(view.nodes))
 
 
 def default_spreading(owner_kind: str, selector: LabelSelector | None) -> tuple[Spreading, ...]:
@@ -97,6 +107,19 @@ def find_spreading(pod: Mapping[str, Any], defaults: Sequence[Spreading], label_
             preferred = constraint.get("whenUnsatisfiable") == "ScheduleAnyway"
             by_key[spreading.topology_key] = spreading if preferred else None
     return sorted(filter(None, by_key.values()), key=lambda spreading: spreading.topology_key != HOSTNAME)
+
+
+def has_own_preferences(pod: PendingPod, label_prefix: str, *, except_zones: bool = False) -> bool:
+    """Return whether a pod has soft scheduling rules. `except_zones` ignores those that spread it over zones."""
+    if any(user_terms(pod.manifest, kind, _PREFERRED, label_prefix) for kind in ("nodeAffinity", "podAffinity")):
+        return True
+    anti_affinity = user_terms(pod.manifest, "podAntiAffinity", _PREFERRED, label_prefix)
+    constraints = pod.spec.get("topologySpreadConstraints") or ()
+    rules = [entry.get("podAffinityTerm") or {} for entry in anti_affinity]
+    rules += [entry for entry in constraints if entry.get("whenUnsatisfiable") == "ScheduleAnyway"]
+    if not except_zones:
+        return bool(rules)
+    return not all(rule.get("topologyKey") == ZONE and _parse_declared(rule, pod.labels) for rule in rules)
 
 
 def _parse_declared(rule: Mapping[str, Any], labels: Labels) -> Spreading | None:

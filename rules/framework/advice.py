@@ -253,6 +253,7 @@ class Advice:
             and a function that says why a node ranks below the first one.
         accepting: Returns the same advice without the preferred terms against the pods on a node, or None if it
             has none.
+        uses_load: Whether the scores rest on the nodes' present load, so that the best nodes can be named.
     """
 
     rule: str
@@ -268,6 +269,7 @@ class Advice:
     encoded_weights: Callable[[], Floats | None] = lambda: None
     comparisons: Callable[[npt.NDArray[np.intp], Callable[[int], str]], Iterable[Reason]] = lambda nodes, why: ()
     accepting: Callable[[int], "Advice | None"] = lambda node: None
+    uses_load: bool = False
 
 
 @lru_cache(maxsize=64)  # The memoised combination of rules is keyed by the identity of their advice.

@@ -34,7 +34,7 @@ from rules.view.labels import (
     quote_truncated,
 )
 from rules.view.plugin_inputs import PluginInputs
-from rules.view.policy_settings import MODES, Mode, Policy
+from rules.view.policy_settings import ADVISING_MODES, MODES, Mode, Policy
 from rules.view.view import View
 
 Scalar = bool | int | float | str
@@ -170,10 +170,9 @@ class Request:
         return replace(self, inputs=self.inputs.with_value(value))
 
     def with_trial(self, role: TrialRole) -> "Request":
-        """Return a copy of the request with a role in the trials. An enrolled pod is patched in mode observe too."""
-        return replace(
-            self, trial=role, mode="prefer" if role.arm is not None and self.mode == "observe" else self.mode
-        )
+        """Return a copy of the request with a role in the trials. An enrolled pod has at least the mode prefer."""
+        is_raised = role.arm is not None and self.mode not in ADVISING_MODES
+        return replace(self, trial=role, mode="prefer" if is_raised else self.mode)
 
     def advisor_labels(self, policy: Policy) -> dict[str, str | None]:
         """Return the labels that the webhook sets on the pod to record its function, workflow and trial arm.

@@ -12,6 +12,7 @@ from featurestore.records.risks import Risk, RiskKind
 from pipeline.errors import BadInput
 from pipeline.formats import format_bytes, format_cores
 from rules.affinity.merge import collect_additions, merge_into_pod
+from rules.affinity.node_terms import uses_node_names
 from rules.framework.advice import Json, ResolvedTerm
 from rules.framework.scheduler_model import find_unmodelled_constraints
 from rules.outlook.admission import Admission, add_defaults, admit
@@ -99,6 +100,8 @@ class Turn:
         """The pods as the scheduler sees them."""
         member = self.member
         webhook_terms = [term for term in member.evaluation.terms if member.is_patched and not is_required(term)]
+        if not member.evaluation.request.identity.is_function:  # The webhook names other nodes for each replica.
+            webhook_terms = [term for term in webhook_terms if not uses_node_names(term)]
         replicas = add_defaults(add_terms(self.declared, webhook_terms), self.before)
         return replace(replicas, volume_affinities=self._volumes.affinities)
 

@@ -1,13 +1,4 @@
-"""Rule ``interference``: ranks nodes by the slowdown that the pod would suffer and cause, and adds anti-affinity.
-
-A node's cost sums, over the functions on it, slowdown * concurrency * importance of the victim (High 1.5, Medium 1,
-Low 0.5). Its grade (see `rules.framework.score_scaling`) is ``1 / (h * (1 + cost))``, where h is the function's
-duration on the node's type relative to its fastest type. Interference and hardware share one grade because both
-lengthen an activation. With separate grades, one percent less interference would outweigh a node of half the speed. A
-node that is often full gets a lower grade too. No co-runner causes that slowdown, so it adds no anti-affinity.
-
-Every activation counts equally, by its relative slowdown. One activation of the pod slows many short activations of a
-co-runner, or only part of a long one, so the cost of a victim is scaled by the ratio of their median durations.
+"""Rule ``interference``: adds anti-affinity between a pod and the pods that slow it or that it slows.
 
 Other workloads, such as Deployments, are treated like functions whose pods are always busy. Terms select them by
 their owner's selector, and are never required. A slowdown that only follows the load of the node gets no
@@ -23,7 +14,6 @@ import numpy as np
 
 from featurestore.array_types import Floats, Mask
 from featurestore.records.verdicts import PRESSURES, Signal
-from pipeline.formats import format_number
 from pipeline.records import Labels
 from rules.affinity.pod_terms import (
     DISTINCT_HARM_RATIO,
@@ -37,7 +27,6 @@ from rules.framework.advice import (
     Advice,
     EncodedTerm,
     Expression,
-    NodeMetric,
     PodTerm,
     PreferredNodeTerm,
     Reason,
@@ -45,14 +34,12 @@ from rules.framework.advice import (
     empty_advice,
 )
 from rules.framework.function_identity import OPENWHISK_POD_LABEL
-from rules.framework.message_formatting import describe_evidence, describe_slowdown, explain_preferred_only
+from rules.framework.message_formatting import describe_evidence, explain_preferred_only
 from rules.framework.request import Request
-from rules.framework.result_combination import Candidates, Indices, SparseScores
-from rules.framework.score_scaling import grades_to_scores
+from rules.framework.result_combination import Candidates, Indices
 from rules.framework.trial_role import not_held_out
 from rules.plugins.anti_affinity_effects import allowed_nodes, leaves_node_for
-from rules.plugins.co_runner_lookup import FunctionPairs, get_co_runners, get_pairs
-from rules.plugins.node_type_factors import get_node_type_factors
+from rules.plugins.co_runner_lookup import FunctionPairs, get_pairs
 from rules.view.function_arrays import ABSENT_NODE_TYPE, ALL_NODE_TYPES, MEDIUM, namespace_of
 from rules.view.labels import is_hashed
 from rules.view.pod_groups import Label
@@ -68,9 +55,6 @@ _LARGE_CLUSTER: Final = 250
 #: In a large cluster, functions share a term unless their harms differ by this factor.
 _LARGE_CLUSTER_HARM_RATIO: Final = 2.0
 
-#: A smaller cost does not change a score.
-_NEGLIGIBLE: Final = 0.0005
-
 #: Why a pair in `SnapshotIndex.load_pairs` gets no term, as a clause.
 FOLLOWS_LOAD: Final = "the harm follows the load of the node, whichever pod causes that load"
 
@@ -85,15 +69,6 @@ class ConfidentPair(NamedTuple):
     row: int
     cost: float
     other: int
-
-
-class _Contribution(NamedTuple):
-    """One co-runner's slowdown on a node, and the weighted cost of that slowdown."""
-
-    slowdown: float
-    cost: float
-    other: int
-    is_found: bool
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
@@ -120,8 +95,8 @@ class InterferenceProfile:
     terms: tuple[tuple[EncodedTerm, frozenset[Label]], ...]
 
 
-def score_interference(request: Request, view: View, policy: Policy) -> Advice:
-    """Score nodes by interference in both directions, and add anti-affinity to the interfering functions.
+def avoid_interference(request: Request, view: View, policy: Policy) -> Advice:
+    """Add anti-affinity to the functions and workloads that interfere with the pod, in either direction.
 
     The anti-affinity is required only in mode ``require``, for a strict function (goal Performance and importance
     High), and if enough nodes remain.
@@ -130,7 +105,7 @@ def score_interference(request: Request, view: View, policy: Policy) -> Advice:
     if function < 0:
         return empty_advice(NAME)
     profile = get_profile(request, view, policy)
-    if not len(profile.pairs.rows) and not view.snapshot.full_nodes:
+    if not len(profile.pairs.rows):
         return empty_advice(NAME)
 
     return _advise(request, view, policy, profile)
@@ -215,10 +190,8 @@ def _advise(
     return Advice(
         NAME,
         candidates,
-        scores=_scores(function, view, profile),
         terms=terms,
         reasons=reasons,
-        node_metrics=lambda nodes: _node_metrics(function, view, profile, nodes),
         hard=False,
         fallback_terms=preferred,
         penalties=lambda: _sum_over_pods(
@@ -508,88 +481,3 @@ def _useful_terms(
         for term, labels in terms
         if not labels or not _is_large_cluster(view) or not fallback_labels(view, policy).isdisjoint(labels)
     )
-
-
-def _scores(function: int, view: View, profile: InterferenceProfile) -> SparseScores:
-    """Score each node by the function's speed on its type and by interference with the functions running there."""
-    co_runners = get_co_runners(view, function)
-    cost = co_runners.total_cost(profile.weighted_cost, len(view.nodes))
-    # A short list with duplicates is cheaper than a scan of all nodes.
-    nodes = co_runners.node if len(co_runners.node) < len(view.nodes) // 2 else np.flatnonzero(cost)
-    if view.snapshot.full_nodes:
-        cost = (1.0 + cost) * (1.0 + _full_node_slowdowns(view)) - 1.0
-        nodes = np.flatnonzero(cost)
-    by_type = get_node_type_factors(function, view)
-    by_node = by_type.take(view.nodes.type_of.take(nodes)) * (1.0 + cost.take(nodes))
-    scores = grades_to_scores("interference", 1.0 / np.concatenate((by_type, by_node)))
-    type_scores = scores[: len(by_type)]
-    node_scores = scores[len(by_type) :]
-    if len(set(type_scores.tolist())) == 1:
-        return SparseScores(float(type_scores[0]), nodes, node_scores)
-    return SparseScores(type_scores, nodes, node_scores, view.nodes.type_of)
-
-
-def _full_node_slowdowns(view: View) -> Floats:
-    """Return the slowdown to expect on each node because it is often full, whatever runs there."""
-    by_name = view.snapshot.full_nodes
-    return view.memo.get_or_compute(
-        "full nodes", lambda: np.array([by_name.get(name, 0.0) for name in view.nodes.names])
-    )
-
-
-def _node_metrics(function: int, view: View, profile: InterferenceProfile, nodes: Indices) -> Iterator[NodeMetric]:
-    factors = get_node_type_factors(function, view).take(view.nodes.type_of.take(nodes))
-    yield NodeMetric(
-        lambda factor: f"takes {format_number(factor)} times as long on this node type as on its fastest",
-        np.where(factors > 1.0 + _NEGLIGIBLE, factors, np.nan),
-    )
-    if view.snapshot.full_nodes:
-        slowdowns = _full_node_slowdowns(view).take(nodes)
-        yield NodeMetric(
-            lambda slowdown: f"the node is often full, which would slow it by {describe_slowdown(slowdown)}",
-            np.where(slowdowns > 0, slowdowns, np.nan),
-        )
-
-    co_runners = get_co_runners(view, function)
-    positions = {node: position for position, node in enumerate(nodes.tolist())}
-    suffered: dict[int, list[_Contribution]] = defaultdict(list)
-    caused: dict[int, list[_Contribution]] = defaultdict(list)
-    with_incidents: dict[int, list[_Contribution]] = defaultdict(list)
-    for entry in np.flatnonzero(np.isin(co_runners.node, nodes)).tolist():
-        pair = co_runners.pair[entry]
-        concurrency = co_runners.concurrency[entry]
-        contribution = _Contribution(
-            slowdown=float(concurrency * profile.pairs.cost[pair]),
-            cost=float(concurrency * profile.weighted_cost[pair]),
-            other=int(profile.pairs.other[pair]),
-            is_found=bool(view.pairs.found[profile.pairs.rows[pair]]),
-        )
-        direction = suffered if entry < co_runners.victim_count else caused
-        if np.isnan(view.pairs.slowdown[profile.pairs.rows[pair]]):
-            direction = with_incidents
-        direction[positions[int(co_runners.node[entry])]].append(contribution)
-
-    for direction, describe in (
-        (suffered, lambda slowdown: f"neighbours would slow it by {describe_slowdown(slowdown)}"),
-        (caused, lambda slowdown: f"would slow its neighbours by {describe_slowdown(slowdown)} in total"),
-        (with_incidents, lambda _: "has had repeated incidents with a pod on this node"),
-    ):
-        totals = np.full(len(nodes), np.nan)
-        notes = [""] * len(nodes)
-        for position, contributions in direction.items():
-            total = sum(part.slowdown for part in contributions)
-            if max(total, sum(part.cost for part in contributions)) >= _NEGLIGIBLE:
-                totals[position] = total
-                notes[position] = _name_main_contributor(contributions, view)
-                if sum(part.slowdown for part in contributions if part.is_found) < total / 2:
-                    notes[position] += ", but that is a guess from little data"
-        yield NodeMetric(describe, totals, notes)
-
-
-def _name_main_contributor(contributions: Sequence[_Contribution], view: View) -> str:
-    main = max(contributions, key=lambda part: part.cost)
-    name = view.functions.names[main.other]
-    if len({part.other for part in contributions}) == 1:
-        return f" ({name})"
-    is_majority = 2 * main.cost >= sum(part.cost for part in contributions)
-    return f" (mostly {name})" if is_majority else f" ({name} and others)"

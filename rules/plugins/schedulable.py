@@ -50,13 +50,20 @@ def tolerated_nodes(nodes: Nodes, tolerations: Tolerations) -> Mask:
     return tolerated[nodes.taint_of] if len(tolerated) else np.ones(len(nodes), dtype=np.bool_)
 
 
-def untolerated_taints(taints: Iterable[Taint], tolerations: Tolerations) -> list[Taint]:
+def find_discouraged(nodes: Nodes, tolerations: Tolerations) -> Mask:
+    """Return a mask of the nodes with a PreferNoSchedule taint that is not tolerated."""
+    by_taints = [bool(untolerated_taints(taints, tolerations, ("PreferNoSchedule",))) for taints in nodes.taints]
+    return np.array(by_taints, dtype=np.bool_)[nodes.taint_of]
+
+
+def untolerated_taints(
+    taints: Iterable[Taint], tolerations: Tolerations, effects: tuple[str, ...] = ("NoSchedule", "NoExecute")
+) -> list[Taint]:
     """Return the taints that keep a pod with these tolerations off a node."""
     return [
         taint
         for taint in taints
-        if taint.effect in ("NoSchedule", "NoExecute")
-        and not any(_tolerates(toleration, taint) for toleration in tolerations)
+        if taint.effect in effects and not any(_tolerates(toleration, taint) for toleration in tolerations)
     ]
 
 

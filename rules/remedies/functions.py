@@ -14,7 +14,7 @@ from featurestore.records.findings import NoisyNeighbour
 from pipeline.formats import format_duration, format_share
 from rules.remedies.actions import identify_action
 from rules.remedies.state import join_names, list_victims
-from rules.view.policy_settings import Mode
+from rules.view.policy_settings import ADVISING_MODES, Mode
 from rules.webhook_status import BEST_NODE_NOTE
 
 _ENABLE: Final = Change(
@@ -106,12 +106,12 @@ def _use_webhook(findings: Sequence[NoisyNeighbour], mode: Mode | None) -> Actio
         finding_ids=[finding.subject.id for finding in findings],
         notes=[BEST_NODE_NOTE],
     )
-    if mode in (None, "observe"):
+    if mode not in ADVISING_MODES:
         action = replace(
             action,
             kind=ActionKind.ENABLE_WEBHOOK,
             title=f"Enable the webhook, to {effect}.",
-            reason="Function pods have no manifest to patch, and in mode observe the webhook changes nothing.",
+            reason=f"Function pods have no manifest to patch, and in mode {mode} the webhook applies no advice.",
             cost="Pods spread over more nodes, so a node autoscaler may keep more of them.",
             changes=[_ENABLE],
             notes=[_TRIAL_NOTE, *action.notes],

@@ -4,6 +4,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
+from typing import Final
 
 import numpy as np
 
@@ -11,6 +12,9 @@ from featurestore.array_types import Floats, Ids, Mask
 from pipeline.records import Node, Taint
 from rules.view.memo import Memo
 from rules.view.running_pods import Requested, scale_from_units, scale_to_units
+
+#: From this share of its allocatable memory, a node is short of memory.
+_FULL_MEMORY: Final = 0.9
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -49,6 +53,7 @@ class Nodes:
         taints: The distinct sets of taints.
         taint_of: Each node's position in `taints`.
         load: The larger of CPU and memory utilisation, from 0 to 1. NaN without recent measurements.
+        is_short_of_memory: Whether nearly all of the node's memory is in use.
         labels: The labels, by key.
         labels_lower: Maps a lower-case label key to its spellings.
         memo: Results that do not depend on `free`. It survives pod changes.
@@ -65,6 +70,7 @@ class Nodes:
     taints: tuple[tuple[Taint, ...], ...]
     taint_of: Ids
     load: Floats
+    is_short_of_memory: Mask
     labels: Mapping[str, LabelColumn]
     labels_lower: Mapping[str, tuple[str, ...]]
     memo: Memo = field(default_factory=Memo)
@@ -122,6 +128,7 @@ def index_nodes(nodes: Iterable[Node], usage: Mapping[str, tuple[float, float]])
     }
     for amounts in allocatable.values():
         amounts.setflags(write=False)
+    memory_used = np.array([usage.get(node.name, (0.0, 0.0))[1] for node in records])
     labels = _index_labels(records)
     spellings: dict[str, tuple[str, ...]] = {}
     for key in sorted(labels):
@@ -138,6 +145,7 @@ def index_nodes(nodes: Iterable[Node], usage: Mapping[str, tuple[float, float]])
         taints=tuple(taints),
         taint_of=np.array([taints[node.taints] for node in records], dtype=np.int32),
         load=np.array([_node_load(node, usage.get(node.name)) for node in records], dtype=np.float64),
+        is_short_of_memory=memory_used > _FULL_MEMORY * allocatable.get("memory", np.inf),
         labels=MappingProxyType(labels),
         labels_lower=MappingProxyType(spellings),
     )

@@ -8,8 +8,18 @@ from typing import Literal, get_args
 
 from pipeline.function_names import ALL_NAMESPACES, FUNCTION_LABELS
 
-Mode = Literal["observe", "prefer", "require"]
+Mode = Literal["observe", "declared", "prefer", "require"]
 MODES: tuple[Mode, ...] = get_args(Mode)
+#: The modes in which pods get learned advice.
+ADVISING_MODES: tuple[Mode, ...] = ("prefer", "require")
+
+
+def warn_unenforced(namespace: str, requirement: str) -> str:
+    """Return the warning for whoever submits a mandatory requirement in mode observe."""
+    return (
+        f"the webhook does not enforce {requirement}, because the mode in namespace {namespace} is observe;"
+        " set advice.mode or advice.namespaces to declared"
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,6 +35,7 @@ class Policy:
         function_labels: Keys of OpenWhisk's namespace and action labels.
         function_namespaces: The Kubernetes namespaces whose pods can be action pods.
         stale_after: Age at which a snapshot is no longer used.
+        max_load_age: Age at which the measured load no longer ranks the nodes.
         excluded_namespaces: Namespaces whose pods are never changed.
         across_namespaces: Namespaces whose pod terms also match pods in other namespaces. ``*`` stands for all.
         workflow_namespaces: Namespaces whose workflows apply to pods in any namespace.
@@ -43,6 +54,7 @@ class Policy:
     function_labels: tuple[str, str] = FUNCTION_LABELS
     function_namespaces: tuple[str, ...] = (ALL_NAMESPACES,)
     stale_after: timedelta = timedelta(hours=1)
+    max_load_age: timedelta = timedelta(minutes=30)
     excluded_namespaces: tuple[str, ...] = ("kube-system", "colocation-system")
     across_namespaces: frozenset[str] = frozenset()
     workflow_namespaces: frozenset[str] = frozenset()
@@ -71,7 +83,7 @@ class Policy:
 
     def overwrites_labels(self, namespace: str, annotation: str | None) -> bool:
         """Return whether the webhook overwrites its labels on a pod with this namespace and mode annotation."""
-        return namespace not in self.excluded_namespaces and self.mode_of(namespace, annotation) != "observe"
+        return namespace not in self.excluded_namespaces and self.mode_of(namespace, annotation) in ADVISING_MODES
 
     def key(self, name: str) -> str:
         """Return the full key of one of the advisor's labels or annotations."""

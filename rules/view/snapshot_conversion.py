@@ -151,7 +151,7 @@ def fill_placement_workloads(table: pa.Table, workloads: Workloads) -> pa.Table:
 
 
 def read_workloads(tables: Mapping[str, pa.Table]) -> Workloads:
-    """Return the workloads in the snapshot's pairs that are not functions, with their selectors.
+    """Return the workloads that have pairs or CPU usage and are not functions, with their selectors.
 
     The Kubernetes API lists most of them. Imported ones are recognized by the kind in their name, or because they
     have estimates from time windows and no activations.
@@ -162,7 +162,7 @@ def read_workloads(tables: Mapping[str, pa.Table]) -> Workloads:
     def members(rows: pa.Table) -> set[str]:
         return set(unique_strings(rows["victim"], rows["aggressor"]).to_pylist())
 
-    names = members(pairs)
+    names = members(pairs) | set(tables["workload_cpu"]["workload"].to_pylist())
     listed = dict(zip(*(tables["selectors"][column].to_pylist() for column in ("workload", "selector")), strict=True))
     imported = members(pairs.select(("victim", "aggressor")).filter(pa.array(~_is_empty(pairs["signal"]))))
     imported |= {name for name in names if (parsed := parse_workload_name(name)) and parsed.kind in KINDS.values()}
@@ -260,7 +260,8 @@ def read_functions(
 
     A function's profile comes from its row for all node types, or else from the row of its first node type.
     """
-    occurring = unique_strings(*(tables[table][column] for table, column in FUNCTION_COLUMNS))
+    others = pa.chunked_array([list(workloads.names)], pa.string())
+    occurring = unique_strings(others, *(tables[table][column] for table, column in FUNCTION_COLUMNS))
     names = tuple(name for name in occurring.to_pylist() if name)
     table = tables["functions"]
     function = _lookup(table["function"], names)

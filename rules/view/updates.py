@@ -1,6 +1,6 @@
 """Updates a view when pods are added or removed, without rebuilding it."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Final
@@ -9,6 +9,7 @@ import numpy as np
 
 from featurestore.array_types import Floats
 from pipeline.records import Pod
+from rules.view.cpu_work import ASSUMED_WEIGHT, CpuWork
 from rules.view.function_arrays import Functions, with_unlearned
 from rules.view.memo import Memo
 from rules.view.node_arrays import with_requested
@@ -21,8 +22,9 @@ from rules.view.running_pods import (
     build_function_pods,
     count_reserved_units,
     find_request_caps,
+    to_scheduler_units,
 )
-from rules.view.view import Services, View, current_co_runner_sets, occupies_node
+from rules.view.view import Services, View, count_assumed, current_co_runner_sets, occupies_node
 
 #: With more changed functions than this, the changes are merged into the main arrays of `RunningPods`.
 _MAX_CHANGED_FUNCTIONS: Final = 2000
@@ -58,6 +60,7 @@ class _PodDelta:
     function: str
     requests: Mapping[str, float]
     is_new: bool
+    weight: float = 1.0
 
 
 def apply_changes(view: View, at: datetime, changes: Changes) -> View:
@@ -80,6 +83,10 @@ def apply_changes(view: View, at: datetime, changes: Changes) -> View:
     deltas = [delta for delta in deltas if delta.node in view.nodes.index]
     requested = _update_requested(view, deltas)
     running = _update_running(view, functions, deltas)
+    assumed = view.pods.assumed.copy()
+    assumed.update(count_assumed(changes.assumed, functions, view.nodes))
+    if changes.forgotten:
+        assumed -= count_assumed(changes.forgotten, functions, view.nodes)
     groups = view.pods.groups
     if changes.namespace_labels is not None:
         groups = with_namespace_labels(groups, changes.namespace_labels)
@@ -93,6 +100,8 @@ def apply_changes(view: View, at: datetime, changes: Changes) -> View:
             running=running,
             groups=apply_pod_changes(groups, pod_changes, view.nodes.index),
             co_runner_sets=current_co_runner_sets(running, functions, view.latency, len(view.nodes)),
+            assumed=assumed,
+            cpu=_update_cpu_work(view, functions, deltas),
         ),
         services=view.services if changes.services is None else changes.services,
         functions=functions,
@@ -107,7 +116,9 @@ def _pod_deltas(view: View, pod_changes: Iterable[tuple[int, Pod]], changes: Cha
         yield _PodDelta(sign, pod.node, function_of(pod), pod.requests, is_new=pod.created > view.created)
     for sign, assumed_pods in ((-1, changes.forgotten), (1, changes.assumed)):
         for assumed in assumed_pods:
-            yield _PodDelta(sign, assumed.node, assumed.function, assumed.requests, is_new=True)
+            yield _PodDelta(
+                sign, assumed.node, assumed.function, assumed.requests, is_new=True, weight=ASSUMED_WEIGHT
+            )
 
 
 def _update_requested(view: View, deltas: Iterable[_PodDelta]) -> Requested:
@@ -125,6 +136,18 @@ def _update_requested(view: View, deltas: Iterable[_PodDelta]) -> Requested:
             units = count_reserved_units(resource, delta.requests[resource])
             changed[resource][node] += delta.sign * min(units, caps[resource][node])
     return Requested({**old.requests, **changed}, pods)
+
+
+def _update_cpu_work(view: View, functions: Functions, deltas: Sequence[_PodDelta]) -> CpuWork | None:
+    if view.pods.cpu is None or not deltas:
+        return view.pods.cpu
+    return view.pods.cpu.add_pods(
+        workload=np.array([functions.index.get(delta.function, -1) for delta in deltas]),
+        node=np.array([view.nodes.index[delta.node] for delta in deltas]),
+        requests=np.array([to_scheduler_units("cpu", delta.requests.get("cpu", 0.0)) / 1000.0 for delta in deltas]),
+        is_new=np.array([delta.is_new for delta in deltas]),
+        count=np.array([delta.sign * delta.weight for delta in deltas]),
+    )
 
 
 def _update_running(view: View, functions: Functions, deltas: Iterable[_PodDelta]) -> RunningPods:

@@ -4,6 +4,7 @@
 does both. `rules.view.updates.apply_changes` then keeps a view current.
 """
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -18,6 +19,7 @@ from featurestore.co_runner_hashes import hash_node_co_runners
 from featurestore.snapshot import Snapshot
 from pipeline.records import Node, Pod, Workflow
 from rules.view import snapshot_conversion
+from rules.view.cpu_work import ASSUMED_WEIGHT, CpuWork, read_cpu_work
 from rules.view.function_arrays import Functions, LatencyTables, Pairs, with_importance, with_unlearned
 from rules.view.labels import FunctionResolver, OverwritesLabels
 from rules.view.memo import Memo
@@ -80,6 +82,8 @@ class Pods:
         concurrency: The measured concurrency, or None if the snapshot has no measurements.
         groups: Pod counts by namespace and labels, for evaluating selectors.
         co_runner_sets: For each node, the hash of the set of functions that run on it.
+        assumed: The number of assumed pods, by function (or -1) and node.
+        cpu: The CPU work on each node, including assumed pods, or None if no node was measured.
     """
 
     requested: Requested
@@ -87,6 +91,8 @@ class Pods:
     concurrency: Concurrency | None
     groups: PodGroups
     co_runner_sets: Ints
+    assumed: Counter[tuple[int, int]]
+    cpu: CpuWork | None
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
@@ -279,12 +285,36 @@ def build_view(
             concurrency=concurrency,
             groups=with_namespace_labels(groups, namespace_labels),
             co_runner_sets=current_co_runner_sets(running, functions, latency, len(node_table)),
+            assumed=count_assumed(assumed_pods, functions, node_table),
+            cpu=_sum_cpu_work(tables, columns, len(assumed_pods), node_table, functions),
         ),
         services=services,
         functions=functions,
         pairs=snapshot_conversion.with_node_types(index.pairs, node_table.types),
         latency=latency,
     )
+
+
+def _sum_cpu_work(
+    tables: Mapping[str, pa.Table], pods: PodColumns, n_assumed: int, nodes: Nodes, functions: Functions
+) -> CpuWork | None:
+    """Sum the work on each node. The last `n_assumed` pods are assumed."""
+    cpu = read_cpu_work(tables, nodes, functions, pods.function)
+    if cpu is None:
+        return None
+    requests = np.zeros(len(pods.node))
+    if "cpu" in pods.requests:
+        rows, millicores = pods.requests["cpu"]
+        requests[rows] = millicores / 1000.0
+    count = np.repeat([1.0, ASSUMED_WEIGHT], [len(requests) - n_assumed, n_assumed])
+    bound = pods.node >= 0
+    return cpu.add_pods(pods.function[bound], pods.node[bound], requests[bound], pods.is_new[bound], count[bound])
+
+
+def count_assumed(pods: Sequence[AssumedPod], functions: Functions, nodes: Nodes) -> Counter[tuple[int, int]]:
+    """Count assumed pods by function and node. Those on unknown nodes are ignored."""
+    known = (pod for pod in pods if pod.node in nodes.index)
+    return Counter((functions.index.get(pod.function, -1), nodes.index[pod.node]) for pod in known)
 
 
 def current_co_runner_sets(running: RunningPods, functions: Functions, latency: LatencyTables, n_nodes: int) -> Ints:

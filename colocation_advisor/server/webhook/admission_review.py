@@ -63,6 +63,7 @@ class AdmissionResponse(msgspec.Struct, frozen=True, rename="camel", omit_defaul
     allowed: bool = msgspec.field()
     patch_type: str = ""
     patch: bytes = b""
+    warnings: tuple[str, ...] = ()
 
 
 class AdmissionReviewResponse(msgspec.Struct, frozen=True, rename="camel"):
@@ -135,10 +136,10 @@ def _rejection_cause(body: bytes, error: Exception) -> str:
     return "not_a_review" if is_json else "not_json"
 
 
-def encode_allowed(uid: str, patch: bytes = b"") -> bytes:
-    """Encode a response that admits the object, with a JSON patch if one is given."""
+def encode_allowed(uid: str, patch: bytes = b"", warnings: tuple[str, ...] = ()) -> bytes:
+    """Encode a response that admits the object, with any JSON patch and warnings for its creator."""
     patch_type = "JSONPatch" if patch else ""
-    return _encoder.encode(AdmissionReviewResponse(AdmissionResponse(uid, True, patch_type, patch)))
+    return _encoder.encode(AdmissionReviewResponse(AdmissionResponse(uid, True, patch_type, patch, warnings)))
 
 
 def encode_patch(operations: Any) -> bytes:

@@ -26,7 +26,7 @@ from rules.framework.score_scaling import to_display_score
 from rules.hpa.plugin import ConsumerIndex
 from rules.outlook.release import Release, check_release
 from rules.outlook.turn import Member
-from rules.plugins.interference import score_interference
+from rules.plugins.added_time import score_added_time
 from rules.recommend import Evaluation, Recommendation, evaluate, is_stale
 from rules.request_builder import build_request
 from rules.view.policy_settings import Mode, Policy
@@ -168,7 +168,7 @@ class Advisor:
         held_out = trials.has_trial(view.cluster) and request.pod.labels.get(self.policy.key(ARM_LABEL)) == "held-out"
         if held_out or trials.is_unreadable or trials.halted(view.cluster, namespace) is not None:
             return {}
-        scores = score_interference(request, view, self.policy).scores
+        scores = score_added_time(request, replace(view, at=self._now()), self.policy).scores
         if scores is None:
             return {}
         dense = scores.dense(len(view.nodes)) if isinstance(scores, SparseScores) else scores

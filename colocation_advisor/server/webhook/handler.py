@@ -43,15 +43,17 @@ class AdmissionResult(msgspec.Struct, frozen=True, gc=False):
         decision: The entry for the decision log.
         reason: Value of the ``reason`` label in the decision metrics.
         patch: Encoded JSON patch, empty if the pod is not changed.
+        warnings: What the API server passes on to the creator of the pod.
     """
 
     decision: Decision
     reason: str
     patch: bytes = b""
+    warnings: tuple[str, ...] = ()
 
     def encode_response(self, uid: str) -> bytes:
         """Encode the AdmissionReview that responds to the request with this UID."""
-        return encode_allowed(uid, self.patch)
+        return encode_allowed(uid, self.patch, self.warnings)
 
 
 class Decide(Protocol):

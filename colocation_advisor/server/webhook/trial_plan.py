@@ -59,7 +59,9 @@ def plan_trial(
     observes = request.mode == "observe"
     stored = trials.in_effect(cluster, namespace)
     if trials.is_unreadable or (stored is not None and stored.trial.state == "halted"):
-        # Mode observe changes no pod anyway, and its decisions keep showing the learned terms.
+        # These modes add no learned terms anyway, and their decisions keep showing the advice.
+        if request.mode == "declared":
+            return TrialPlan(TrialRole(removes_marks=True))
         role = NO_TRIAL if observes else TrialRole(halted=True, removes_marks=True, is_unknown=trials.is_unreadable)
         return TrialPlan(role)
 
@@ -73,7 +75,7 @@ def plan_trial(
                 role = _enrolled_role(arm, enrolment, signature)
                 return TrialPlan(role)
 
-    if stored is not None and mode_annotation != "observe":
+    if stored is not None and mode_annotation not in ("observe", "declared"):
         # A dry run would reveal an arm without recording it, and the owner of a gated pod decides when it starts.
         can_enrol = not review.dry_run and not pod.spec.get("schedulingGates")
         return TrialPlan(TrialRole(spares_held_out=True, removes_marks=True), (stored, origin) if can_enrol else None)

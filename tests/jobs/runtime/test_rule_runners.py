@@ -120,7 +120,7 @@ def test_error_in_mandatory_rule_is_raised():
 
 
 def test_recommendation_names_skipped_rules():
-    """Without the interference rule, the least loaded node B ranks first."""
+    """Without the two rules that know the pair, the least loaded node B ranks first."""
     world = Scenario(
         [node("A"), node("B")],
         pods=[running_pod("batch", "B")],
@@ -130,9 +130,8 @@ def test_recommendation_names_skipped_rules():
     view = world.view()
 
     def late(calls: RuleCalls) -> RuleResults:
-        return RuleResults(
-            {name: call() for name, call in calls.items() if name != "interference"}, {"interference": "deadline"}
-        )
+        skipped = dict.fromkeys(("interference", "added_time"), "deadline")
+        return RuleResults({name: call() for name, call in calls.items() if name not in skipped}, skipped)
 
     manifest = pod("hello")
     request = build_request(manifest, pod_from_mapping(manifest), view, namespace="ow", cluster="c1", policy=Policy())
@@ -142,5 +141,5 @@ def test_recommendation_names_skipped_rules():
     assert complete.skipped_rules == ()
     partial = recommend(request, view, Policy(), decision="d", runner=late)
     assert [item.name for item in partial.nodes] == ["B", "A"]
-    assert partial.skipped_rules == ("interference",)
+    assert set(partial.skipped_rules) == {"interference", "added_time"}
     assert any("interference missed its deadline" in reason.sentence for reason in partial.reasons)

@@ -19,7 +19,7 @@ def warnings(recommendation):
 def test_unknown_mode_is_reported_with_the_valid_modes(mode):
     recommendation = advise(pod("guest/hello", annotations={MODE: mode}))
     assert warnings(recommendation) == [
-        f"annotation {MODE}: unknown mode {mode!r} is ignored; use one of observe, prefer, require"
+        f"annotation {MODE}: unknown mode {mode!r} is ignored; use one of observe, declared, prefer, require"
     ]
     assert (recommendation.mode, recommendation.outcome, recommendation.cause) == (
         "prefer",
