@@ -16,6 +16,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
+from urllib.parse import parse_qs, urlsplit
 
 import msgspec
 import numpy as np
@@ -69,6 +70,8 @@ _SIZE_LIMIT = re.compile(
 _STORE_LIMIT = re.compile(r"code = ResourceExhausted|limit \d+ violated")
 #: Failures that the size of the range may have caused. A query for a single step shows whether it did.
 _SPLIT_REASONS = ("too_large", "bad_query", "timeout", "half_page", "status_500", "status_502", "status_504")
+#: After this many oversized responses in a row, a smaller query will not help.
+_MAX_OVERSIZED = 3
 #: Prometheus comments on a query with these prefixes. They do not mean that data is missing.
 _QUERY_NOTES = ("PromQL info", "PromQL warning")
 
@@ -118,6 +121,7 @@ class _Adapter(requests.adapters.HTTPAdapter):
         self._context = context
         self._proxy = proxy
         self._forward = forward
+        self._n_oversized = 0
 
     def build_connection_pool_key_attributes(self, *args: Any, **kwargs: Any) -> Any:
         host, tls = super().build_connection_pool_key_attributes(*args, **kwargs)
@@ -145,9 +149,16 @@ class _Adapter(requests.adapters.HTTPAdapter):
             raise requests.exceptions.ReadTimeout(request=request) from None
         except urllib3.exceptions.HTTPError:
             raise requests.exceptions.ChunkedEncodingError(request=request) from None
-        except SourceError:
+        except SourceError as error:
             response.close()
+            parameters = parse_qs(urlsplit(request.path_url).query)
+            can_be_split = "step" in parameters and parameters["start"] != parameters["end"]
+            if error.reason == "too_large" and not can_be_split:
+                self._n_oversized += 1
+                if self._n_oversized >= _MAX_OVERSIZED:
+                    raise PermanentError(SOURCE, "endless_response", str(error)) from None
             raise
+        self._n_oversized = 0
         response.raw.release_conn()
         response.raw = io.BytesIO(body)
         return response

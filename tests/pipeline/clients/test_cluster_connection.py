@@ -134,7 +134,7 @@ def test_server_of_another_authority_gets_no_request(tmp_path: Path) -> None:
 def test_certificates_need_no_key_identifiers_but_are_verified(tmp_path: Path, monkeypatch) -> None:
     strict = ssl.create_default_context()
     strict.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
-    monkeypatch.setattr(http_helpers, "create_urllib3_context", lambda: strict)
+    monkeypatch.setattr("urllib3.util.create_urllib3_context", lambda: strict)
     context = http_helpers.create_tls_context(str(make_certificate(tmp_path)[0]))
     assert not context.verify_flags & ssl.VERIFY_X509_STRICT
     assert (context.verify_mode, context.check_hostname) == (ssl.CERT_REQUIRED, True)
@@ -190,6 +190,17 @@ def test_response_is_limited_after_decompression(source: str, tmp_path: Path, mo
     with serve_http(lambda _: reply) as url, pytest.raises(SourceError, match="1 MiB") as raised:
         request(url)
     assert raised.value.reason == "too_large"
+
+
+def test_prometheus_is_given_up_if_every_response_is_too_large(monkeypatch) -> None:
+    monkeypatch.setattr(http_helpers, "MAX_RESPONSE_BYTES", 1000)
+    is_fatal = []
+    with serve_http(lambda _: Reply(b" " * 2000)) as url, closing(PrometheusClient(url)) as prometheus:
+        for _ in range(3):
+            with pytest.raises(SourceError) as raised:
+                prometheus("up", NOW, NOW + timedelta(hours=1), timedelta(minutes=1))
+            is_fatal.append(raised.value.affects_all_queries)
+    assert is_fatal == [False, False, True]
 
 
 def test_list_without_an_end_is_rejected(tmp_path: Path, monkeypatch) -> None:
