@@ -17,7 +17,6 @@ from colocation_advisor.cli.common import (
 from colocation_advisor.cli.output import Format, render_document, render_rows
 from colocation_advisor.cli.trial import update_trials
 from jobs.runtime.text_wrapping import wrap_text
-from pipeline.heap import collect_garbage_rarely
 
 if TYPE_CHECKING:
     from jobs.history import collect as collection
@@ -52,8 +51,6 @@ def collect(
     Exits with code 3 if some sources fail, and with code 2 if Prometheus holds several clusters and the settings have
     to select one.
     """
-    collect_garbage_rarely()
-
     from jobs.history import collect as collection
 
     settings = read_settings(context)

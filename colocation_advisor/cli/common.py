@@ -3,6 +3,7 @@
 import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from time import monotonic
@@ -76,11 +77,16 @@ def read_settings(context: typer.Context) -> "Settings":
 
 def read_snapshot(settings: "Settings") -> "Snapshot":
     """Load the published snapshot. If there is none, print a warning and return an empty snapshot."""
-    from featurestore.registry.snapshot_builder import load_or_upgrade_snapshot, publish_snapshot
+    from featurestore.registry.snapshot_file import OutdatedSnapshot, load_snapshot
     from featurestore.snapshot import empty_snapshot
-    from featurestore.store.database import Store
 
     if settings.store.snapshot.exists():
+        with suppress(OutdatedSnapshot, CorruptFileError):
+            return load_snapshot(settings.store.snapshot)
+
+        from featurestore.registry.snapshot_builder import load_or_upgrade_snapshot, publish_snapshot
+        from featurestore.store.database import Store
+
         store = Store(settings.store.path, settings.store.deadline)
         try:
             return load_or_upgrade_snapshot(store, settings.store.snapshot, utc_now())

@@ -30,7 +30,7 @@ from colocation_advisor.cli.trial import update_trials
 from jobs.runtime.json_conversion import escape_unprintable
 from jobs.runtime.text_wrapping import wrap_text
 from pipeline.errors import BadInput, PermanentError
-from pipeline.heap import collect_garbage_rarely, limit_heap_growth
+from pipeline.heap import limit_heap_growth
 
 if TYPE_CHECKING:
     from colocation_advisor.scanner.options import ScanOptions
@@ -105,7 +105,6 @@ def learn(
     The exit code is also 3 if --time-limit left fits of activations for the next run.
     """
     deadline = None if time_limit is None else time.monotonic() + time_limit
-    collect_garbage_rarely()
 
     from featurestore.store.database import Store
     from jobs.config import cluster_names

@@ -30,6 +30,8 @@ from colocation_advisor.cli.help_examples import add_examples, walk_commands
 from colocation_advisor.cli.help_layout import Command
 from pipeline.cpu_limit import limit_thread_pools
 from pipeline.errors import BadInput, ColocationError, TemporaryError
+from pipeline.heap import collect_garbage_rarely
+from pipeline.optional_imports import hide_module
 
 #: Click's UsageError. It is looked up by name because newer versions of Typer bundle their own copy of Click.
 _USAGE_ERRORS: tuple[type[BaseException], ...] = tuple(
@@ -148,7 +150,8 @@ def _with_logging(callback: Callable[..., object], verbose: bool) -> Callable[..
     """Configure logging only when the command runs, because the import is slow and --help does not need it."""
 
     def run(*args: object, **kwargs: object) -> object:
-        from jobs.runtime import logs
+        with hide_module("rich"):  # structlog would load it for a style of tracebacks that we do not use.
+            from jobs.runtime import logs
 
         logs.configure(logs.LEVELS["info" if verbose else "warning"])
         return callback(*args, **kwargs)
@@ -159,6 +162,7 @@ def _with_logging(callback: Callable[..., object], verbose: bool) -> Callable[..
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command and return its exit code. Errors that the user can fix are printed as one line."""
     limit_thread_pools()
+    collect_garbage_rarely()
     os.umask(0o077)  # Files hold secrets or the history of all tenants. Child processes inherit the mask.
     try:
         _reopen_closed_streams()

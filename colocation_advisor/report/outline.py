@@ -91,13 +91,14 @@ class Extent:
     third_action: Detail | None = None
 
 
-def outline_summary(findings: Findings, extent: Extent, rows: int, report_hint: str) -> Outline:
+def outline_summary(
+    findings: Findings, names: Names, problems: Sequence[ProblemCard], extent: Extent, rows: int, report_hint: str
+) -> Outline:
     """Outline who is to blame and what to do first.
 
+    `names` and `problems` are the results of `shorten_names` and `outline_problems`, which all extents share.
     `rows` limits the tables, and `report_hint` says how to get the whole report.
     """
-    names = shorten_names(findings)
-    problems = outline_problems(findings, names)
     details = (extent.first_action, extent.second_action, extent.third_action)
     plan = _outline_plan(findings, names, details)
     return _assemble(

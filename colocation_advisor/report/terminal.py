@@ -6,7 +6,7 @@ import math
 import re
 import shutil
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 import msgspec
@@ -83,10 +83,12 @@ def render_summary(
     It fits on one screen, unless many critical problems, a `limit` on rows, a baseline or a breakdown add to it.
     """
     width = _choose_width()
+    names = shorten_names(findings)
+    problems = outline_problems(findings, names)
     extent = _choose_extent(findings, width, report_hint)
     if limit is not None:
         extent = dataclasses.replace(extent, problems=limit, incidents=limit)
-    outline = outline_summary(findings, extent, limit or DEFAULT_LIMIT, report_hint)
+    outline = outline_summary(findings, names, problems, extent, limit or DEFAULT_LIMIT, report_hint)
     return _render(outline, width, has_colours=sys.stdout.isatty())
 
 
@@ -111,27 +113,43 @@ def _choose_width() -> int:
 
 def _choose_extent(findings: Findings, width: int, report_hint: str) -> Extent:
     findings = msgspec.structs.replace(findings, baseline=None, breakdown=None)
-    extent = Extent(problems=count_leading(outline_problems(findings, shorten_names(findings)), 1))
+    names = shorten_names(findings)
+    problems = outline_problems(findings, names)
+    extent = Extent(problems=count_leading(problems, 1))
+    heights: dict[str, int] = {}
     for addition in _ADDITIONS:
         larger = dataclasses.replace(extent, **addition)
         if larger.problems < extent.problems:
             continue
-        outline = outline_summary(findings, larger, DEFAULT_LIMIT, report_hint)
-        if _measure_height(outline, width) <= _MAX_SUMMARY_LINES:
+        outline = outline_summary(findings, names, problems, larger, DEFAULT_LIMIT, report_hint)
+        if _measure_height(outline, width, heights) <= _MAX_SUMMARY_LINES:
             extent = larger
     return extent
 
 
-def _measure_height(outline: Outline, width: int) -> int:
-    """Count the lines on the screen, where a long command takes several."""
-    lines = _render(outline, width, has_colours=False).splitlines()
-    return sum(math.ceil(len(line) / width) or 1 for line in lines)
+def _measure_height(outline: Outline, width: int, heights: dict[str, int]) -> int:
+    """Count the lines on the screen, where a long command takes several. `heights` caches those of the blocks."""
+
+    def measure(key: object, parts: Iterable[RenderableType]) -> int:
+        if (name := repr(key)) not in heights:
+            lines = _print_parts(parts, width, has_colours=False).splitlines()
+            heights[name] = sum(math.ceil(len(line) / width) or 1 for line in lines)
+        return heights[name]
+
+    titles = [outline.headline, *(section.title for section in outline.sections if section.title)]
+    blocks = [block for section in outline.sections for block in section.blocks]
+    title_lines = sum(measure(title, [_text(title, "")]) for title in titles)
+    return len(outline.sections) + title_lines + sum(measure(block, _render_block(block, width)) for block in blocks)
 
 
 def _render(outline: Outline, width: int, *, has_colours: bool) -> str:
+    return _print_parts(_render_sections(outline, width), width, has_colours=has_colours)
+
+
+def _print_parts(parts: Iterable[RenderableType], width: int, *, has_colours: bool) -> str:
     buffer = io.StringIO()
     console = Console(file=buffer, width=width, force_terminal=has_colours, force_jupyter=False)
-    for part in _render_sections(outline, width):
+    for part in parts:
         is_code = isinstance(part, Text) and part.no_wrap
         console.print(part, soft_wrap=is_code)
     text = buffer.getvalue().replace(_UNBREAKABLE_SPACE, " ")

@@ -1,9 +1,13 @@
-"""Build clients and the rule policy from the settings, and resolve cluster names."""
+"""Build clients and the rule policy from the settings, and resolve cluster names.
+
+Each client is imported when it is needed, because its libraries load slowly.
+"""
 
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
+from typing import TYPE_CHECKING
 
 from pydantic import SecretStr
 
@@ -17,21 +21,25 @@ from jobs.config import (
     served_cluster_name,
 )
 from jobs.config.cluster_names import configured_clusters
-from pipeline.clients.kubernetes import KubernetesClient
-from pipeline.clients.openwhisk import OpenWhiskClient, read_key
-from pipeline.clients.prometheus import PrometheusClient
 from pipeline.errors import BadInput
 from pipeline.function_names import ALL_NAMESPACES
 from pipeline.retry import MAX_ATTEMPTS
 from rules.view.policy_settings import Mode, Policy
 
+if TYPE_CHECKING:
+    from pipeline.clients.kubernetes import KubernetesClient
+    from pipeline.clients.openwhisk import OpenWhiskClient
+    from pipeline.clients.prometheus import PrometheusClient
 
-def connect_kubernetes(settings: KubernetesSettings) -> KubernetesClient:
+
+def connect_kubernetes(settings: KubernetesSettings) -> "KubernetesClient":
     """Connect to a cluster's API server."""
+    from pipeline.clients.kubernetes import KubernetesClient
+
     return KubernetesClient(kubeconfig=settings.kubeconfig, context=settings.context, timeout=settings.timeout)
 
 
-def connect_cluster(settings: Settings, cluster: str, timeout: timedelta | None = None) -> KubernetesClient:
+def connect_cluster(settings: Settings, cluster: str, timeout: timedelta | None = None) -> "KubernetesClient":
     """Connect to the named cluster's API server, or to the default one if no clusters are configured.
 
     Raises:
@@ -47,8 +55,10 @@ def connect_cluster(settings: Settings, cluster: str, timeout: timedelta | None 
     return connect_kubernetes(api_settings.model_copy(update={"timeout": timeout or api_settings.timeout}))
 
 
-def connect_prometheus(settings: PrometheusSettings) -> PrometheusClient:
+def connect_prometheus(settings: PrometheusSettings) -> "PrometheusClient":
     """Connect to a Prometheus server."""
+    from pipeline.clients.prometheus import PrometheusClient
+
     return PrometheusClient(
         settings.url,
         token=_secret_value(settings.token),
@@ -71,8 +81,10 @@ def connect_prometheus(settings: PrometheusSettings) -> PrometheusClient:
 
 def connect_openwhisk(
     settings: OpenWhiskSettings, namespace: OpenWhiskNamespace, *, attempts: int = MAX_ATTEMPTS
-) -> OpenWhiskClient:
+) -> "OpenWhiskClient":
     """Connect to one namespace of an OpenWhisk API host."""
+    from pipeline.clients.openwhisk import OpenWhiskClient, read_key
+
     return OpenWhiskClient(
         settings.url,
         namespace.name,

@@ -51,7 +51,7 @@ from featurestore.store.workload_peaks import read_memory_peaks
 from jobs.config import KubernetesSettings, PrometheusSettings, Settings, client_factories
 from jobs.history.assessment import AssessmentOptions, assess, choose_windows
 from jobs.history.sources import select_own_series
-from pipeline.clients.kubeconfig import read_own_namespace, resolve_context
+from pipeline.clients.service_account import read_own_namespace
 from pipeline.collectors import memory_peaks, throttling, workloads
 from pipeline.collectors.cluster_state import read_cluster_state
 from pipeline.errors import BadInput
@@ -281,6 +281,8 @@ def _read_state(api: KubernetesSettings | None, was_interrupted: bool) -> Cluste
         raise BadInput(
             "the last attempt did not finish; if this recurs, raise schedule.job_limit or the memory limit"
         )
+    from pipeline.clients.kubeconfig import resolve_context  # Slow to import, like the client.
+
     client = client_factories.connect_kubernetes(api)
     objects = workloads.read_objects(client.list, function_labels=api.function_labels)
     return read_cluster_state(client.list, objects, resolve_context(api.kubeconfig, api.context))

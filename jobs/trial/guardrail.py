@@ -10,7 +10,7 @@ import uuid
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 import structlog
@@ -27,8 +27,10 @@ from jobs.trial import trial_store
 from jobs.trial.confirmation import confirm_enrolments
 from jobs.trial.lifecycle import describe_halt
 from pipeline.clients import api_paths
-from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import ColocationError, SourceError
+
+if TYPE_CHECKING:
+    from pipeline.clients.kubernetes import KubernetesClient
 
 _log = structlog.get_logger(__name__)
 
@@ -169,7 +171,7 @@ class _NamespaceUnusableError(ColocationError):
     """The namespace of an Event does not exist, or the advisor may not write to it."""
 
 
-def _create_event(client: KubernetesClient, trial: Trial, namespace: str) -> None:
+def _create_event(client: "KubernetesClient", trial: Trial, namespace: str) -> None:
     """Create a Warning Event in a namespace. Its name depends only on the trial, so it is created at most once."""
     halted_at = f"{(trial.ended or trial.started).astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"
     event = {

@@ -10,8 +10,6 @@ from email.utils import parsedate_to_datetime
 from typing import Final, NamedTuple
 from urllib.parse import SplitResult, urlsplit, urlunsplit
 
-from urllib3.util import create_urllib3_context
-
 from pipeline.errors import BadInput, PermanentError, TemporaryError
 
 #: The largest response of a data source, after decompression.
@@ -46,6 +44,8 @@ def create_tls_context(
     Raises:
         OSError: If a file cannot be loaded.
     """
+    from urllib3.util import create_urllib3_context  # Every command imports this module with the settings.
+
     context = create_urllib3_context()
     context.verify_flags = (context.verify_flags | ssl.VERIFY_X509_PARTIAL_CHAIN) & ~ssl.VERIFY_X509_STRICT
     if ca_file:

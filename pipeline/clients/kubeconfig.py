@@ -21,11 +21,12 @@ from kubernetes.config import ConfigException, load_incluster_config
 from kubernetes.config.dateutil import parse_rfc3339
 from kubernetes.config.kube_config import ConfigNode, FileOrData, KubeConfigLoader
 
+from pipeline.clients import service_account
 from pipeline.clients.http_helpers import create_tls_context
 from pipeline.errors import BadInput
 from pipeline.records import KubeContext
 
-_SERVICE_ACCOUNT_TOKEN = Path("/var/run/secrets/kubernetes.io/serviceaccount/token")
+_SERVICE_ACCOUNT_TOKEN = service_account.DIRECTORY / "token"
 _DEFAULT_PATH = "~/.kube/config"
 #: Time limit of a credential plugin that cannot ask the user for input.
 PLUGIN_TIMEOUT_S = 30.0
@@ -291,14 +292,6 @@ def _find_paths(kubeconfig: Path | None) -> str:
     if kubeconfig is None:
         return os.environ.get("KUBECONFIG", "")
     return str(kubeconfig)
-
-
-def read_own_namespace() -> str:
-    """Return the namespace of the pod in which this process runs, or "" outside a cluster."""
-    try:
-        return _SERVICE_ACCOUNT_TOKEN.with_name("namespace").read_text().strip()
-    except OSError:
-        return ""
 
 
 def _is_in_cluster(paths: str, context: str | None) -> bool:
