@@ -1,5 +1,6 @@
 """A real API server accepts each kind of patch for a culprit's owner, and changes only the intended fields."""
 
+import json
 from collections.abc import Callable
 from functools import partial
 
@@ -11,7 +12,7 @@ from rules.remedies.plan import build_state
 from rules.remedies.state import PlanState
 from tests.support.cluster import Cluster
 from tests.support.incident_nodes import GIB
-from tests.support.plan_clusters import Json, build_cluster, build_findings, container, workload
+from tests.support.plan_clusters import Json, build_cluster, build_findings, container, with_state, workload
 
 pytestmark = pytest.mark.cluster
 
@@ -101,7 +102,8 @@ def test_proposal_is_accepted(
     name = cluster.prefix
     key = f"default/{kind}/{name}"
     manifest = build_manifest(kind, name)
-    model = build_cluster({"n1": "16"}).with_controller(key, manifest)
+    model = with_state(build_cluster({"n1": "16"}), selectors={key: json.dumps({"matchLabels": {"app": name}})})
+    model = model.with_controller(key, manifest)
     patch = propose(build_state(build_findings(), model), key).change.patch
 
     # A Deployment stands in for a Rollout, whose template has the same path.
@@ -109,7 +111,12 @@ def test_proposal_is_accepted(
     if kind in ("deployment", "rollout"):
         collection = "/apis/apps/v1/namespaces/default/deployments"
     before = cluster.create(collection, {"metadata": manifest["metadata"], "spec": manifest["spec"]})
-    patch_type = "json-patch" if kind == "rollout" else "strategic-merge-patch"
+    patch_type = "strategic-merge-patch"
+    if isinstance(patch, list):
+        patch_type = "json-patch"
+    elif kind == "rollout":
+        patch_type = "merge-patch"
+        patch = {"spec": patch["spec"]}  # A Deployment rejects the kind Rollout.
     path = f"{collection}/{name}?fieldValidation=Strict"
     status, after = cluster.call("PATCH", path, patch, f"application/{patch_type}+json")
     assert status == 200, after

@@ -5,6 +5,7 @@ from datetime import date, datetime, timedelta
 import pytest
 from msgspec.structs import replace
 
+from diagnosis.findings.harm import add_harm
 from diagnosis.findings.ranking import Evidence, build_findings
 from diagnosis.findings.status import add_status, list_unsupported
 from diagnosis.harm.loss_rows import cut_loss
@@ -204,3 +205,19 @@ def test_a_slowdown_by_the_advisor_alerts_only_its_own_namespace_and_names_no_vi
     [labels] = list_alert_labels(snapshot(UNTIL, {"plans": [{"cluster": "c1", "document": document}]}), limit=1)
     assert (labels["victim_namespace"], labels["finding"]) == ("batch", SLOW.problem_id)
     assert "shop" not in repr(labels)
+
+
+@pytest.mark.parametrize(
+    ("cores", "has_latency", "is_firing"),
+    [
+        pytest.param(0.01, False, False, id="3 % of the time"),
+        pytest.param(0.1, False, True, id="30 % without a latency metric"),
+        pytest.param(0.1, True, False, id="30 % at the usual latency"),
+    ],
+)
+def test_waiting_alerts_only_if_it_is_heavy_and_no_latency_shows_that_it_is_harmless(
+    cores: float, has_latency: bool, is_firing: bool
+) -> None:
+    loss = MinuteLoss(cores=cores).starve(SLOW, range(-60, 0), wait_per_cpu_s=3, has_latency=has_latency)
+    rated = add_harm(Findings(findings=[SLOW]), loss.build(), Period(at(-180), UNTIL))
+    assert bool(update(0, [], *rated.findings, loss=loss)) == is_firing

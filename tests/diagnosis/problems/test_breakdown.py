@@ -260,3 +260,18 @@ def test_an_answer_leaves_out_a_listed_problem_that_hardly_harmed_the_range() ->
     findings = add_problems(Findings(findings=[pair], plan=[step_of_pair]))
     answer = explain_range(findings, history, API, RANGE, to_loss_table(pd.DataFrame([row])), WHOLE.until)
     assert (answer.problems, answer.plan) == ([], [])
+
+
+def test_an_answer_has_no_step_that_helps_only_another_victim_of_the_culprit() -> None:
+    history = build_history([pod(API, step(20, 60))])
+    row = {"hour": RANGE.since, "source": "windows", "cause": "neighbour", "victim": API, "aggressor": HOG}
+    row |= {"resource": "cpu", "errors": 100.0, "last_seen": RANGE.until}
+    other, own = (NoisyNeighbour(victim=name, aggressor=HOG, resource="cpu", slowdown=2.0) for name in (FRONT, API))
+    plan = [
+        Action(rank=rank, kind="separate", title=pair.victim, reason="", victims=[pair.victim], finding_ids=[pair.id])
+        for rank, pair in enumerate((other, own), 1)
+    ]
+    findings = add_problems(Findings(findings=[other, own], plan=plan))
+    assert findings.problems[0].action == 0
+    answer = explain_range(findings, history, API, RANGE, to_loss_table(pd.DataFrame([row])), WHOLE.until)
+    assert [action.title for action in answer.plan] == [API]

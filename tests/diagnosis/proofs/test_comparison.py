@@ -118,6 +118,13 @@ def test_the_promise_and_the_result_outlive_a_change_that_has_left_most_of_the_h
     assert 'Promised: 50 % less harm, for "Set a CPU limit of 500m".' in card.status
     assert "25 % less delay; shop/web took 100 ms before the change and 85 ms after it" in card.status
 
+    worse = replace(
+        failed.findings[0], victim="shop/deployment/cart", proof=None, impact=9.0, severity=Severity.CRITICAL
+    )
+    both = failed.with_causes([worse, *failed.findings])
+    [card] = outline_problems(both, shorten_names(both), list_problems(both, both.findings))
+    assert "Promised with the fix for shop/web: 50 %" in card.status
+
 
 @pytest.mark.parametrize("kind", [ChangeKind.NEW_NODE, ChangeKind.MOVE])
 def test_other_nodes_can_end_the_harm_of_a_neighbour_but_not_that_of_a_limit(kind: ChangeKind) -> None:
