@@ -320,10 +320,11 @@ class ClusterSelection(NamedTuple):
 
 
 class LatencySource(NamedTuple):
-    """A workload's latency metric, and the label ``le`` of the bucket above which a request is slow, if any."""
+    """A workload's latency metric, the bucket (``le``) above which a request is slow, and its usual mix as JSON."""
 
     metric: str
     slow_bucket: str | None = None
+    request_mix: str | None = None
 
 
 class NodeFacts(NamedTuple):

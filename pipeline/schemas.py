@@ -84,7 +84,8 @@ IMPORTED_UID_PREFIX = "import:"
 #: (those above a threshold that is fixed for the workload) and `failed_requests` are totals, and the other
 #: measurements are means. The first three describe successful requests, so `requests` excludes the failed ones.
 #: `node_steal_ratio` is the share of the node's CPU time that the hypervisor took, and `node_busy_ratio` the share
-#: that was not idle. Null means missing, not zero.
+#: that was not idle. Null means missing, not zero. Where the collector has adjusted `latency_sum_s` to the usual mix
+#: of requests, `unadjusted_latency_sum_s` has the measured value.
 WINDOWS = make_schema(
     time=TIME,
     seconds=pa.float64(),
@@ -113,6 +114,7 @@ WINDOWS = make_schema(
     memory_request_bytes=pa.float64(),
     memory_limit_bytes=pa.float64(),
     failed_requests=pa.float64(),
+    unadjusted_latency_sum_s=pa.float64(),
 )
 
 #: A measured share of the time can slightly exceed 1. Above this value, it is an error.
@@ -133,6 +135,7 @@ WORKLOADS = make_schema(
     latency_source=pa.string(),
     at=TIME,
     slow_bucket=pa.string(),
+    request_mix=pa.string(),  # A `pipeline.collectors.windows.request_mix.RequestMix` as JSON, or null.
 )
 
 #: One row per caller, callee and window of `WINDOWS`, summed over pods. `caller` is a workload. `callee` is a

@@ -285,7 +285,8 @@ class Cache:
                 oldest = next(iter(first.split(_SAMPLE_S)))
                 for part in collect_windows(self._source, oldest, survey, self._queries, known, {}):
                     sources.update(part.latency_sources)
-        return sources
+        # The usual mix of requests needs more than this sample.
+        return {workload: source._replace(request_mix=None) for workload, source in sources.items()}
 
     def preview_incidents(self, since: float, until: float, view: ClusterView) -> list[Incident]:
         """Return the incidents in the part of a period that has been read.

@@ -66,7 +66,10 @@ def read_pod_resources(
 
 def read_latency_sources(con: DuckDBPyConnection, cluster: str) -> dict[str, LatencySource]:
     """Return the latency metric of each workload that has one."""
-    query = "SELECT workload, latency_source, slow_bucket FROM workloads WHERE cluster = ? AND latency_source <> ''"
+    query = """
+        SELECT workload, latency_source, slow_bucket, request_mix FROM workloads
+        WHERE cluster = ? AND latency_source <> ''
+    """
     return {workload: LatencySource(*source) for workload, *source in con.execute(query, [cluster]).fetchall()}
 
 

@@ -381,6 +381,10 @@ def merge_workloads(con: DuckDBPyConnection, batch: StagedBatch) -> int:
                 CASE WHEN new_source = w.latency_source THEN w.slow_bucket END,
                 CASE WHEN new_source = l.latency_source THEN l.slow_bucket END
             ) AS new_bucket,
+            coalesce(
+                CASE WHEN new_source = l.latency_source THEN l.request_mix END,
+                CASE WHEN new_source = w.latency_source THEN w.request_mix END
+            ) AS new_mix,
             greatest(l."at", w."at") AS "at",
             (new_selector, new_source) IS DISTINCT FROM (w.selector, w.latency_source) AS changed
         FROM listed AS l LEFT JOIN (FROM workloads WHERE cluster = $cluster) AS w ON w.workload = l.workload
@@ -393,7 +397,8 @@ def merge_workloads(con: DuckDBPyConnection, batch: StagedBatch) -> int:
     con.execute(
         """
         INSERT INTO workloads
-        SELECT $cluster, workload, namespace, kind, name, new_selector, new_source, "at", new_bucket FROM merged
+        SELECT $cluster, workload, namespace, kind, name, new_selector, new_source, "at", new_bucket, new_mix
+        FROM merged
         """,
         values,
     )

@@ -29,7 +29,7 @@ from pipeline.objects.workloads import (
     stable_selector,
     workload_of_pod,
 )
-from pipeline.records import Batch, Labels, Pod, PodAddress, PodResources, Rejection
+from pipeline.records import Batch, Labels, LatencySource, Pod, PodAddress, PodResources, Rejection
 from pipeline.schemas import WORKLOADS
 from pipeline.source_interfaces import ListObjects
 
@@ -159,10 +159,11 @@ def collect(list_objects: ListObjects, at: datetime) -> Batch:
 
 
 def workload_row(
-    workload: Workload, selector: str | None, at: datetime, latency_source: str = "", slow_bucket: str | None = None
+    workload: Workload, selector: str | None, at: datetime, source: LatencySource | None = None
 ) -> tuple[object, ...]:
     """Return a row of `pipeline.schemas.WORKLOADS`."""
-    return workload.key, workload.namespace, workload.kind, workload.name, selector, latency_source, at, slow_bucket
+    metric, slow_bucket, mix = source or LatencySource("")
+    return workload.key, workload.namespace, workload.kind, workload.name, selector, metric, at, slow_bucket, mix
 
 
 def _encode_selector(selector: Mapping[str, Any] | None) -> str | None:

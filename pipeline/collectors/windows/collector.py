@@ -211,7 +211,7 @@ def _collect_part(
         calls = call_reader.read(survey)
         sources = sources | _select_callers_sources(call_reader.sources, windows, latency_sources)
     at = to_datetime(grid.end)
-    rows = [workload_row(workload, None, at, *sources.get(name, ())) for name, workload in sorted(workloads.items())]
+    rows = [workload_row(workload, None, at, sources.get(name)) for name, workload in sorted(workloads.items())]
     return CollectedWindows(
         grid,
         windows,
@@ -228,11 +228,11 @@ def _collect_part(
 def _select_callers_sources(
     call_metrics: Mapping[str, str], windows: pa.Table, previous: Mapping[str, LatencySource]
 ) -> dict[str, LatencySource]:
-    """Return the sources of the workloads that only their callers measure. A gap must not cost one its own bucket."""
+    """Return the sources of the workloads that only their callers measure. A gap must not erase a bucket or mix."""
     present = set(windows["workload"].unique().to_pylist())
     serving = set(windows.filter(pc.field("requests") > 0)["workload"].unique().to_pylist())
-    with_bucket = {name for name, source in previous.items() if source.slow_bucket}
-    unmeasured = present - serving - with_bucket
+    self_timed = {name for name, source in previous.items() if source.slow_bucket or source.request_mix}
+    unmeasured = present - serving - self_timed
     return {name: LatencySource(metric) for name, metric in call_metrics.items() if name in unmeasured}
 
 

@@ -20,6 +20,7 @@ from pipeline.collectors.windows.counters import (
     read_concurrently,
     to_datetime,
 )
+from pipeline.collectors.windows.operations import MixAdjuster, Target, TimedWorkload
 from pipeline.collectors.windows.pod_history import MARGIN_S, PROCESS_LABELS, PodHistory
 from pipeline.collectors.windows.provenance import ORIGIN_LABELS
 from pipeline.collectors.windows.survey import (
@@ -152,6 +153,7 @@ class LatencyReader:
             if signal.has_buckets and with_slow_requests:
                 with skip_if_refused(f"{signal.family.metric}_bucket", self.notes):
                     self._add_slow_requests(signal, users)
+        self._adjust_for_mix(chosen)
 
         latency: dict[PodName, Columns] = {}
         for scrapes in chosen.values():
@@ -179,6 +181,17 @@ class LatencyReader:
                     for pod in self._find_pods(signal, labels):
                         by_pod[pod].append(series.labels)
         return by_pod
+
+    def _adjust_for_mix(self, chosen: Mapping[str, Sequence[_Scrape]]) -> None:
+        workloads = {}
+        for name, scrapes in chosen.items():
+            signal = scrapes[0].signal
+            targets = [Target(each.keys, each.columns, each.unit_s) for each in scrapes if each.signal is signal]
+            stored_mix = self.sources[name].request_mix
+            workloads[name] = TimedWorkload(signal, self._list_group_labels(signal), targets, stored_mix)
+        adjuster = MixAdjuster(self._source, self._grid, self._options.match, len(self._running), self.notes)
+        for name, mix in adjuster.adjust(workloads, learns=not self._options.nodes).items():
+            self.sources[name] = self.sources[name]._replace(request_mix=mix)
 
     def _list_target_labels(self, signal: LatencySignal) -> tuple[str, ...]:
         return (*TARGET_LABELS, *self._options.replica_labels, *filter(None, [signal.family.stage_label]))
@@ -308,7 +321,7 @@ class LatencyReader:
             for name, scrapes in new.items():
                 of_pods = (histograms[key] for scrape in scrapes for key in scrape.keys)
                 busiest = max(of_pods, key=lambda buckets: buckets.get("+Inf", 0.0))
-                self.sources[name] = LatencySource(signal.family.name, choose_slow_bucket(busiest))
+                self.sources[name] = self.sources[name]._replace(slow_bucket=choose_slow_bucket(busiest))
         by_bucket = defaultdict[str, list[_Scrape]](list)
         for name, scrapes in users.items():
             if bucket := self.sources[name].slow_bucket:

@@ -13,6 +13,7 @@ from pipeline.collectors.windows.collector import collect_windows
 from pipeline.collectors.windows.counters import Grid
 from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.survey import QueryOptions, survey_server
+from pipeline.records import LatencySource
 from tests.support.prometheus import needs_prometheus, start_prometheus
 
 START = 1_772_445_600
@@ -63,6 +64,8 @@ def test_reads_requests_and_latency_from_a_native_histogram() -> None:
         for seconds in (15, 60):
             grid = Grid(START + 60, START + 780, seconds)
             [part] = collect_windows(client, grid, survey, QueryOptions(), KnownCluster(), {})
-            assert part.latency_sources == {"shop/statefulset/web": ("http_server_request_duration_seconds", None)}
+            assert part.latency_sources == {
+                "shop/statefulset/web": LatencySource("http_server_request_duration_seconds")
+            }
             np.testing.assert_allclose(part.windows["requests"], 4 * seconds, rtol=1e-3)
             np.testing.assert_allclose(part.windows["latency_sum_s"], 0.2 * seconds, rtol=1e-3)
