@@ -339,6 +339,9 @@ def _build_breakdown(answer: Findings, cluster: Findings, measured: MeasuredRang
         sentence = f"{name} {', and '.join(filter(None, [failures, _describe_latency(measured, reason)]))}"
     for clause in _describe_further_causes(answer.all_causes, main, names):
         sentence += f"; {clause}"
+    if measured.unadjusted_s:
+        mean, usual = map(format_duration, measured.unadjusted_s)
+        sentence += f"; its mix of requests changed, so the mean of all requests rose from {usual} to {mean}"
     summary = f"From {format_period(measured.measured.since, measured.measured.until)}, {sentence}."
     notes = list(measured.notes)
     # A service that waits for something that no metric shows appears to have one of these causes.

@@ -117,6 +117,7 @@ class MeasuredRange:
         measured: The time of those windows or, without any, the range.
         mean_s: The mean latency, if it was measured.
         usual_s: The usual one.
+        unadjusted_s: The plain mean and its usual value, if a changed mix of requests raised it.
         attempts: The number of requests, including the failed ones, if the latency was measured.
         excess_s: The request time above the usual latency, or 0 if the range was not slower.
         path: The workloads from this one to the place, or none if there is no place.
@@ -139,6 +140,7 @@ class MeasuredRange:
         self.measured = period
         self.mean_s: float | None = None
         self.usual_s: float | None = None
+        self.unadjusted_s: tuple[float, float] | None = None
         self.attempts = 0.0
         self.excess_s = 0.0
         self.path: list[str] = []
@@ -190,6 +192,7 @@ class MeasuredRange:
         self.mean_s = float(traffic.latency_s[minutes].sum()) / requests
         self.usual_s = float(traffic.usual_s[minutes].sum()) / requests
         self.attempts = float(traffic.attempts[minutes].sum())
+        self._compare_mix(self.mean_s / self.usual_s if self.usual_s else 1.0)
         earlier = traffic.requests[: np.argmax(minutes)]
         if not earlier.any():
             self.notes.append("No requests are stored before the range, so the usual latency comes from the range.")
@@ -204,6 +207,20 @@ class MeasuredRange:
             self.notes += self.table.notes
         self._rows = ServiceRows(service, self._callees)
         self._parts = self._rows.select_range(minutes, self.excess_s)
+
+    def _compare_mix(self, adjusted_factor: float) -> None:
+        """The windows have the latency at the usual mix of requests, which differs from what dashboards show."""
+        traffic = self._service.traffic
+        mix_s = traffic.sum(traffic.read("unadjusted_latency_sum_s") - traffic.read("latency_sum_s"))
+        if not mix_s[self._minutes].any():
+            return
+        usual_s, mean_s = traffic.compare(traffic.latency_s + mix_s, traffic.requests).compare(self._minutes) or (
+            0,
+            0,
+        )
+        if usual_s and mean_s > (1 + MIN_SLOWDOWN) * adjusted_factor * usual_s:
+            self.unadjusted_s = (mean_s, usual_s)
+        self.notes.append("These latencies are those at its usual mix of requests, and can leave out long polls.")
 
     @property
     def has_timed_calls(self) -> bool:

@@ -275,3 +275,11 @@ def test_an_answer_has_no_step_that_helps_only_another_victim_of_the_culprit() -
     assert findings.problems[0].action == 0
     answer = explain_range(findings, history, API, RANGE, to_loss_table(pd.DataFrame([row])), WHOLE.until)
     assert [action.title for action in answer.plan] == [API]
+
+
+def test_an_answer_says_that_only_the_mix_of_requests_changed() -> None:
+    history = build_history([pod(API, step(20, 20), unadjusted_latency_sum_s=step(np.nan, 600 * 0.06))])
+    answer = ask(API, history)
+    assert not list_findings(history).problems
+    assert (answer.mean_latency_s, answer.main_cause) == (pytest.approx(0.02), None)
+    assert "mix of requests changed, so the mean of all requests rose from 20 ms to 60 ms" in answer.summary

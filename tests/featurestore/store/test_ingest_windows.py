@@ -46,6 +46,26 @@ def test_a_known_selector_and_latency_source_are_kept(store):
     assert select(store, 'SELECT selector, latency_source, minute("at") FROM workloads') == [("{}", "istio", 2)]
 
 
+def test_the_usual_mix_is_kept_until_it_is_replaced_or_the_metric_changes(store):
+    cart = {"workload": "shop/deployment/cart", "namespace": "shop", "kind": "Deployment", "name": "cart"}
+    stored = []
+    for metric, mix in (("http", "first"), ("", None), ("http", "second"), ("grpc", None)):
+        put(store, "workloads", {**cart, "latency_source": metric, "request_mix": mix, "at": NOON})
+        stored += select(store, "SELECT request_mix FROM workloads")
+    assert stored == [("first",), ("first",), ("second",), (None,)]
+
+
+def insert(store, table, row):
+    """Store a row in an earlier schema, which may lack columns that `put` writes."""
+    columns = ", ".join(f'? AS "{name}"' for name in row)
+    query = f"INSERT INTO {table} BY NAME SELECT 'east' AS cluster, {columns}"
+    store.write(lambda con: con.execute(query, list(row.values())))
+
+
+def insert_window(store, **values):
+    insert(store, "windows", window(0, zone="", collected=NOON, **values))
+
+
 def call(minute, callee, **values):
     ends = {"caller": "shop/deployment/cart", "callee": callee, "address": "db", "is_confirmed": "/" in callee}
     return {"time": NOON + minutes(minute), "seconds": 60.0, **ends, **values}
@@ -89,7 +109,7 @@ def test_an_upgrade_keeps_the_known_calls_and_exports_them(store, tmp_path, monk
     earlier = tuple(script for script in migrations.load_scripts() if script[0] < 22)
     with monkeypatch.context() as patch:
         patch.setattr(migrations, "load_scripts", lambda folder="": earlier)
-        put(store, "windows", window(0, seconds=30.0))
+        insert_window(store, seconds=30.0)
         store.write(lambda con: con.execute("INSERT INTO workload_calls VALUES ('east', 'a', 'b', ?)", [NOON]))
     export_parquet(Store(store.path), tmp_path / "export")
     [exported] = (tmp_path / "export/calls/cluster=east").glob("day=*/*.parquet")
@@ -104,7 +124,8 @@ def test_an_upgrade_puts_kinds_in_lower_case_but_not_packages(store, monkeypatch
     earlier = tuple(script for script in migrations.load_scripts() if script[0] < 27)
     with monkeypatch.context() as patch:
         patch.setattr(migrations, "load_scripts", lambda folder="": earlier)
-        put(store, "windows", *(window(0, seconds=30.0, workload=name, pod=name) for name in names))
+        for name in names:
+            insert_window(store, seconds=30.0, workload=name, pod=name)
         fill = f"""
             INSERT INTO activations (cluster, activation_id, function, version, kind, "start", status_code, composite,
                 caused_by, collected) VALUES ('east', 'a', '{names[0]}', '', '', now(), 0, false, '', now());
@@ -131,6 +152,6 @@ def test_an_upgrade_adds_what_a_mesh_lost_by_rounding(store, monkeypatch):
         for name, metric in (("a", "response_latency_ms"), ("b", "http_request_duration_seconds")):
             workload = {"workload": f"shop/deployment/{name}"}
             parts = {"namespace": "shop", "kind": "Deployment", "name": name}
-            put(store, "workloads", {**workload, **parts, "latency_source": metric, "at": NOON})
-            put(store, "windows", window(0, **workload, pod=f"shop/{name}", requests=1000.0, latency_sum_s=1.0))
+            insert(store, "workloads", {**workload, **parts, "latency_source": metric, "at": NOON})
+            insert_window(store, **workload, pod=f"shop/{name}", requests=1000.0, latency_sum_s=1.0)
     assert select(Store(store.path), "SELECT latency_sum_s FROM windows ORDER BY pod") == [(1.5,), (1.0,)]
