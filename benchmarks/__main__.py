@@ -22,6 +22,7 @@ BENCHMARKS = {
     "page_flood": "serving.page_flood",
     "webhook": "serving.webhook",
     "interference": "interference.probabilities",
+    "classes": "interference.classes",
     "slices": "interference.slices",
     "learning_at_once": "training.full_fit",
     "long_history": "training.long_history",

@@ -14,6 +14,7 @@ from sklearn.utils.validation import check_is_fitted
 from colocation_advisor._result import select_pairs
 from colocation_advisor._training import train_model
 from featurestore.arrow_conversion import to_frame
+from featurestore.schemas import FACTORS
 from featurestore.windows.analysis import analyze_windows
 from featurestore.windows.types import WindowOptions
 from jobs.config import LearnSettings
@@ -47,7 +48,11 @@ class _PairEstimator(BaseEstimator):  # type: ignore[misc]
                 raise BadInput(f"pairs: missing column {name}; the required columns are victim, aggressor")
         slowdowns = self.pairs_.set_index(_PAIR)["slowdown"]
         requested = pd.MultiIndex.from_frame(X[_PAIR])
-        return slowdowns.reindex(requested).to_numpy(np.float64)
+        listed = slowdowns.reindex(requested).to_numpy(np.float64)
+        return np.where(requested.isin(slowdowns.index), listed, self._predict_unmet(X))
+
+    def _predict_unmet(self, pairs: pd.DataFrame) -> npt.NDArray[np.float64] | float:
+        return np.nan
 
     def _check_parameters(self) -> None:
         for name, value in self.get_params().items():
@@ -111,7 +116,9 @@ class FunctionInterferenceModel(_PairEstimator):
         min_overlaps: A pair with fewer effective overlaps gets no direct estimate.
 
     Attributes:
-        pairs_: One row per pair of functions, with the columns of `NoisyNeighbourModel.pairs_`.
+        pairs_: One row per pair of functions that ran together, with the columns of `NoisyNeighbourModel.pairs_`.
+        factors_: The ``sensitivity`` and the ``pressure`` of each function with their 90 % intervals, indexed by
+            name. `predict` gives a pair that never met the victim's sensitivity times the aggressor's pressure.
 
     Examples:
         >>> from colocation_advisor import FunctionInterferenceModel, datasets
@@ -141,6 +148,15 @@ class FunctionInterferenceModel(_PairEstimator):
         rows = convert_activations(X)
         with train_model([Batch("activations", rows=rows)], rows["start"], **self.get_params()) as (_, snapshot):
             pairs = to_frame(snapshot["pairs"])
+            self.factors_ = (
+                to_frame(snapshot["workload_summaries"]).set_index("workload")[list(FACTORS)].astype(float)
+            )
         is_for_all_nodes = pairs["node_type"].fillna("").eq("")
         self.pairs_ = select_pairs(pairs[is_for_all_nodes])
         return self
+
+    def _predict_unmet(self, pairs: pd.DataFrame) -> npt.NDArray[np.float64] | float:
+        factors = getattr(self, "factors_", pd.DataFrame(columns=FACTORS))  # An older pickle lists all its pairs.
+        sensitivity = factors["sensitivity"].reindex(pairs["victim"]).to_numpy(np.float64)
+        pressure = factors["pressure"].reindex(pairs["aggressor"]).to_numpy(np.float64)
+        return np.where(pairs["victim"] == pairs["aggressor"], np.nan, sensitivity * pressure)

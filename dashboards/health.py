@@ -98,7 +98,7 @@ def health() -> Dashboard:
             "How activations were located",
             "How the node of each activation was found. Ambiguous ones count on each node by its probability.",
             Query(f"round({_gauge('attributed_activations', 'method')})", "activations"),
-            width=8,
+            width=12,
             empty=_NO_FUNCTIONS,
         ),
         time_series_panel(
@@ -106,17 +106,8 @@ def health() -> Dashboard:
             "Deviation of recent durations from the model, in standard deviations; top ten.",
             Query(f"topk(10, abs({_gauge('function_drift', 'function')}))", "{{cluster}} {{function}}"),
             unit="suffix:standard deviations",
-            width=8,
+            width=12,
             empty=_NO_FUNCTIONS,
-        ),
-        table_panel(
-            "Calibration",
-            "Stated probability and observed frequency of interference, by probability bin.",
-            Query(_gauge("model_stated_probability_ratio", "status", "bin"), "stated"),
-            Query(_gauge("model_found_ratio", "status", "bin"), "found"),
-            units={"stated": "percentunit", "found": "percentunit"},
-            width=8,
-            empty="Too few pairs of functions have been observed.",
         ),
     )
     return build_dashboard(

@@ -113,6 +113,9 @@ WORKLOAD_PROFILES = make_schema(
 )
 
 #: How each workload and its neighbours affect each other. `featurestore.records.interference_classes` has the codes.
+#: A function's factors with their 90 % intervals, null if it has too few overlaps. One activation of a function a
+#: lengthens those of a function v by about sensitivity[v] * pressure[a]. The mean pressure is 1.
+FACTORS = ("sensitivity", "sensitivity_low", "sensitivity_high", "pressure", "pressure_low", "pressure_high")
 INTERFERENCE_PROFILES = make_schema(
     workload=_STRING,
     interference_class=_STRING,
@@ -146,8 +149,8 @@ DETAIL_TABLES: Mapping[str, pa.Schema] = {
             *(("inflation", _NUMBER), ("discovered", pa.bool_()), ("placebo", _NUMBER), ("placebo_error", _NUMBER)),
         ]
     ),
-    "fits": pa.schema(
-        [("function", TEXT), ("runs", pa.int64()), ("reason", TEXT), ("noise", _NUMBER), ("drift", _NUMBER)]
+    "fits": make_schema(
+        function=TEXT, runs=pa.int64(), reason=TEXT, noise=_NUMBER, drift=_NUMBER, **dict.fromkeys(FACTORS, _NUMBER)
     ),
     "baselines": pa.schema([("function", TEXT), ("node_type", TEXT), ("baseline_ms", _NUMBER), ("runs", pa.int64())]),
     "covariates": pa.schema([("function", TEXT), ("covariate", TEXT), ("effect", _NUMBER)]),

@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from featurestore.arrow_conversion import decode_dictionaries
 from featurestore.records.hourly_loss import HOURLY_LOSS
-from featurestore.schemas import NODE_CAUSES
+from featurestore.schemas import FACTORS, NODE_CAUSES
 from pipeline.objects.workloads import is_batch
 from pipeline.schemas import TIME, make_schema
 from pipeline.workload_names import WorkloadName
@@ -86,12 +86,13 @@ TABLES: Mapping[str, pa.Schema] = {
         window_s=pa.float64(),
         cpu_limit_slowdown=pa.float64(),
         own_load_slowdown=pa.float64(),
-        interference_class=_TEXT,  # See `featurestore.schemas.INTERFERENCE_PROFILES` for the remaining columns.
+        interference_class=_TEXT,  # See `INTERFERENCE_PROFILES` and `FACTORS` for the remaining columns.
         slowdown_caused=pa.float64(),
         slowdown_suffered=pa.float64(),
         **dict.fromkeys(("caused_through", "suffered_through", "class_source", "class_reason"), _TEXT),
         noisy_probability=pa.float64(),
         sensitive_probability=pa.float64(),
+        **dict.fromkeys(FACTORS, pa.float64()),
     ),
     "latencies": make_schema(
         cluster=_TEXT,
@@ -293,8 +294,8 @@ class Snapshot:
         models: The active model of each cluster.
         attribution: By cluster, the last training run's activation counts per attribution method, and its clock skew.
         tables: The tables of `TABLES`.
-        learning: Model metrics by cluster: ``drift`` by function, and the ``stated`` and ``found`` probabilities by
-            ``status/bin``. ``full_nodes`` holds the expected slowdown on each node that is often full.
+        learning: Model metrics by cluster: ``drift`` by function, and in ``full_nodes`` the expected slowdown on
+            each node that is often full.
         alias_key: The secret behind the aliases of `diagnosis.team_access.namespaces`.
     """
 

@@ -35,7 +35,7 @@ class PairChecks:
         is_inseparable: The aggressor always ran together with another function.
         is_implausible_speedup: The victim appears much faster next to the aggressor.
         has_few_overlaps: Two functions ran together too rarely for an estimate.
-        has_prediction: Similar functions predict the slowdown.
+        has_prediction: The victim's sensitivity and the aggressor's pressure are known.
         may_be_full: The nodes may have been full, but their capacity could not be fitted.
         is_everywhere: The aggressor ran next to all replicas of the victim at once.
         has_low_usage: The aggressor uses hardly any resource.

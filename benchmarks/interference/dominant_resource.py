@@ -1,17 +1,16 @@
-"""Accuracy of each function's dominant resource, both when it is measured and when it is predicted."""
+"""Accuracy of each function's dominant resource, as it follows from measured usage."""
 
 from collections.abc import Sequence
 
 import numpy as np
 from numpy.typing import NDArray
-from scipy import sparse, special
+from scipy import special
 from sklearn.metrics import f1_score
 
 from benchmarks.interference.metrics import Floats
 from benchmarks.reporting import Figure
 from benchmarks.simulation import cluster
-from featurestore.functions.types import VictimFit
-from featurestore.profiles import classifier, function_profiles
+from featurestore.profiles import function_profiles
 
 _CLASSES = np.array([*function_profiles.RESOURCES, "mixed"])
 #: The "informed" method samples this many functions from the simulator, and tries these weights for "mixed".
@@ -19,8 +18,8 @@ _PRIOR_SAMPLES = 40_000
 _MIXED_WEIGHTS = (0.5, 1.0, 1.5, 2.0, 3.0, 5.0)
 
 
-def measure_accuracy(scenarios: Sequence[cluster.Scenario], fits: Sequence[Sequence[VictimFit]]) -> list[Figure]:
-    """Return the macro-F1 of the dominant resource for measured functions and for held-out functions.
+def measure_accuracy(scenarios: Sequence[cluster.Scenario]) -> Figure:
+    """Return the macro-F1 of the dominant resource.
 
     The simulator gives each measured share a persistent error of 15 %. There are three reference methods. ``naive``
     picks the largest share and never "mixed". ``constant`` picks the majority class. ``informed`` knows the
@@ -43,18 +42,8 @@ def measure_accuracy(scenarios: Sequence[cluster.Scenario], fits: Sequence[Seque
     wrong = np.concatenate(truth) != np.concatenate(measured_labels)
     mixed = (np.concatenate(truth) == "mixed") != (np.concatenate(measured_labels) == "mixed")
     note = f"{wrong.sum()} of {len(wrong)} functions misclassified, {mixed.sum()} of them to or from mixed"
-    predicted, majority = cross_validate_classifier(fits, measured_labels)
-    return [
-        Figure(
-            "macro-F1 of the dominant class, measured", value, "", naive, goal=">= 0.95", met=value >= 0.95,
-            note=note, references=references,
-        ),
-        Figure(
-            "macro-F1 of the dominant class, held out", float(np.nanmean(predicted)), "", float(np.nanmean(majority)),
-            goal="above the majority class", met=float(np.nanmean(predicted)) > float(np.nanmean(majority)),
-            references={"worst seed": float(np.nanmin(predicted)), "constant": float(np.nanmean(majority))},
-        ),
-    ]  # fmt: skip
+    name = "macro-F1 of the dominant class"
+    return Figure(name, value, "", naive, goal=">= 0.95", met=value >= 0.95, note=note, references=references)
 
 
 def _classify(shares: Floats) -> NDArray[np.str_]:
@@ -93,20 +82,3 @@ def _class_probabilities(scenarios: Sequence[cluster.Scenario]) -> list[Floats]:
 def _most_likely_class(probability: Floats, weight: float) -> NDArray[np.str_]:
     labels: NDArray[np.str_] = _CLASSES[np.argmax(probability * np.where(_CLASSES == "mixed", weight, 1.0), axis=1)]
     return labels
-
-
-def cross_validate_classifier(
-    fits: Sequence[Sequence[VictimFit]], measured_labels: Sequence[NDArray[np.str_]]
-) -> tuple[list[float], list[float]]:
-    """Return the held-out macro-F1 of the classifier and of the majority class, one value per scenario."""
-    predicted, majority = [], []
-    for fitted, labels in zip(fits, measured_labels, strict=True):
-        log_slowdowns = np.stack([np.log1p(np.where(fit.se < 0.25, fit.slowdown, np.nan)) for fit in fitted])
-        positions = np.nonzero(np.isfinite(log_slowdowns))
-        matrix = sparse.coo_matrix((log_slowdowns[positions], positions), shape=log_slowdowns.shape)
-        score = classifier.fit_predict_levels(
-            classifier.interference_features(matrix, labels.tolist()), {"dominant": labels.tolist()}
-        ).scores.get("dominant", {})
-        predicted.append(score.get("macro_f1", np.nan))
-        majority.append(score.get("majority", np.nan))
-    return predicted, majority

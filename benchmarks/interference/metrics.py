@@ -93,8 +93,3 @@ def unseen_pairs(pairs: ScoredPairs) -> Bools:
     """Select the pairs that never overlapped."""
     unseen: Bools = pairs.overlaps == 0
     return unseen
-
-
-def all_pairs(pairs: ScoredPairs) -> Bools:
-    """Select every pair."""
-    return np.ones(len(pairs.overlaps), bool)

@@ -6,13 +6,10 @@ from typing import Any
 
 import numpy as np
 
-from featurestore.array_types import Floats
 from featurestore.functions.estimator import InterferenceModel
 from featurestore.functions.pairs.classify import PairTable
 from featurestore.functions.types import (
     EstimatorOptions,
-    PairEvidence,
-    PairPredictions,
     SparseFit,
     VictimFit,
     to_sparse_fit,
@@ -20,11 +17,9 @@ from featurestore.functions.types import (
 from featurestore.records.verdicts import Reason
 
 
-def estimate_pairs(
-    fits: Sequence[VictimFit | SparseFit], profiles: Floats | None = None, options: EstimatorOptions | None = None
-) -> PairTable:
+def estimate_pairs(fits: Sequence[VictimFit | SparseFit], options: EstimatorOptions | None = None) -> PairTable:
     """Return the pair table that `InterferenceModel` builds from one fit per function."""
-    return InterferenceModel(options).combine([to_sparse_fit(fit) for fit in fits], profiles).predict()
+    return InterferenceModel(options).combine([to_sparse_fit(fit) for fit in fits]).predict()
 
 
 def to_dense(table: PairTable, functions: int) -> PairTable:
@@ -40,14 +35,3 @@ def to_dense(table: PairTable, functions: int) -> PairTable:
     reason = np.array([Reason.TOO_FEW_OVERLAPS] * len(victim), object)
     reason[rows] = table.reason
     return PairTable(victim, aggressor, reason.tolist(), **columns)
-
-
-def to_evidence(log_odds: Floats, weight: Floats) -> PairEvidence:
-    """Convert matrices of log likelihood ratios and weights. A NaN ratio marks a pair that never ran together."""
-    victim, aggressor = np.nonzero(np.isfinite(log_odds))
-    return PairEvidence(len(log_odds), victim, aggressor, log_odds[victim, aggressor], weight[victim, aggressor])
-
-
-def to_predictions(probability: Floats) -> PairPredictions:
-    """Convert a matrix of probabilities that covers all functions."""
-    return PairPredictions(np.arange(len(probability)), probability)

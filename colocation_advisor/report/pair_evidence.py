@@ -172,13 +172,24 @@ def _clusters_with_pair(snapshot: Snapshot, victim: str, aggressor: str, cluster
 def _pair_rows(
     snapshot: Snapshot, victim: str, aggressor: str, cluster: str, node_type: str | None
 ) -> list[Mapping[str, Any]]:
-    """Return the snapshot's slowdown estimates for a victim and an aggressor, or one row with status "unknown"."""
+    """Return the snapshot's estimates for a victim and an aggressor, or one row for a pair that never met."""
     filters = {"victim": victim, "aggressor": aggressor, "cluster": cluster}
     rows: list[Mapping[str, Any]] = select_rows(TABLE_SPECS["interference"], snapshot, filters).to_pylist()
     if node_type is not None:
         specific = [row for row in rows if row["node_type"] == node_type]
         rows = specific or [row for row in rows if not row["node_type"]]
-    return rows or [{"victim": victim, "aggressor": aggressor, **_UNKNOWN_PAIR, "cluster": cluster}]
+    if rows:
+        return rows
+    row = {"victim": victim, "aggressor": aggressor, **_UNKNOWN_PAIR, "cluster": cluster}
+    sensitivity = _workload_summary(snapshot, cluster, victim).get("sensitivity")
+    pressure = _workload_summary(snapshot, cluster, aggressor).get("pressure")
+    if victim != aggressor and sensitivity is not None and pressure is not None:
+        row |= {
+            "status": PairStatus.PREDICTED.value,
+            "reason": Reason.PREDICTED.value,
+            "slowdown": sensitivity * pressure,
+        }
+    return [row]
 
 
 def _gather_facts(

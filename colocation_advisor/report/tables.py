@@ -10,6 +10,7 @@ import pyarrow.compute as pc
 from featurestore.arrow_conversion import decode_dictionaries
 from featurestore.records.interference_classes import CLASS_ORDER, InterferenceClass
 from featurestore.records.verdicts import PairStatus
+from featurestore.schemas import FACTORS
 from featurestore.snapshot import Snapshot, iter_rows
 from jobs.runtime.filter_validation import check_parameters, parse_minimum
 
@@ -72,6 +73,7 @@ TABLE_SPECS: Mapping[str, TableSpec] = {
             *("workload", "dominant", "cpu", "memory", "network", "disk", "signal", "assessed", "reason"),
             *("interference_class", "slowdown_caused", "slowdown_suffered", "caused_through", "suffered_through"),
             *("class_source", "class_reason", "noisy_probability", "sensitive_probability"),
+            *FACTORS,
             *("replicas", "requests", "mean_latency_s", "window_s", "latency_source"),
             *("cpu_limit_slowdown", "own_load_slowdown"),
             *("cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s", "cluster"),

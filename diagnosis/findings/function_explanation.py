@@ -223,16 +223,17 @@ def _describe_estimate(facts: PairFacts) -> str:
     cause = (
         f"one pod of {aggressor} is busy" if facts.aggressor_is_workload else f"one activation of {aggressor} runs"
     )
-    estimate = (
-        f"the slowdown of {victim} is {format_slowdown(pair['slowdown'])} while {cause} on"
-        f" its node (90 % interval {format_slowdown(pair['low'])} to {format_slowdown(pair['high'])}); the"
-        f" probability that it exceeds {format_percent(facts.min_effect)} is {pair['probability']:.2f}"
-    )
+    estimate = f"the slowdown of {victim} is {format_slowdown(pair['slowdown'])} while {cause} on its node"
+    if pair["probability"] is not None:
+        estimate += (
+            f" (90 % interval {format_slowdown(pair['low'])} to {format_slowdown(pair['high'])}); the"
+            f" probability that it exceeds {format_percent(facts.min_effect)} is {pair['probability']:.2f}"
+        )
     if (p95 := pair.get("slowdown_p95")) is not None and p95 != pair["slowdown"]:
         estimate += f"; only some activations suffer, and the 95th percentile changes by {format_slowdown(p95)}"
     if status == PairStatus.PREDICTED:
         frequency = "only briefly" if pair["activations"] else "never"
-        return f"predicted from similar functions, because the two {frequency} ran together: {estimate}"
+        return f"predicted from their runs with other functions, because the two {frequency} ran together: {estimate}"
     if status == PairStatus.SHARED_CAUSE:
         return f"{victim} is also slow while {aggressor} runs on other nodes, so they share a cause ({estimate})"
     return estimate

@@ -13,6 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
+from diagnosis.findings.function_crowds import find_small_culprits, list_crowds
 from diagnosis.findings.harm import sum_harm, weigh_harm
 from diagnosis.harm.loss_rows import list_periods
 from diagnosis.place.dependencies import list_dependencies
@@ -23,6 +24,7 @@ from featurestore.records.finding_parts import SlowRevision, WorstOccurrence
 from featurestore.records.findings import (
     MEASURED_CAUSES,
     RECORDS,
+    Crowding,
     Dependency,
     Finding,
     Findings,
@@ -102,6 +104,7 @@ class Evidence:
         revisions: The revisions that are slower than their predecessors.
         knows_calls: Whether any calls between workloads are known.
         latency_metrics: The metric that was used for each workload.
+        capacity: The number of typical activations that fill a node, by node type, if nodes get full.
         nodes: The current nodes, if they are known without the windows.
         notes: Missing data and limitations, in sentences.
     """
@@ -115,6 +118,7 @@ class Evidence:
     revisions: Sequence[SlowRevision] = ()
     knows_calls: bool = False
     latency_metrics: Mapping[str, str] = field(default_factory=dict)
+    capacity: Mapping[str, float] = field(default_factory=dict)
     nodes: Sequence[str] = ()
     notes: Sequence[str] = ()
 
@@ -150,6 +154,7 @@ def build_findings(
         *_list_node_causes(evidence.node_causes, is_reported),
         *_list_service_slowdowns(workloads, loss, evidence.latency_metrics, dependencies),
         *_list_rollouts([each for each in evidence.revisions if is_reported(each.workload)], evidence.loss),
+        *list_crowds(loss, pairs, evidence.capacity),
         *dependencies,
     ]
     by_subject = {finding.subject: _add_suspects(finding, incidents) for finding in estimated}
@@ -210,15 +215,17 @@ def _add_suspects(finding: Finding, incidents: Sequence[Incident]) -> Finding:
 
 
 def _mark_crowd(findings: Mapping[Subject, Finding], evidence: Evidence) -> dict[Subject, Finding]:
-    """Flag the pairs whose aggressor only adds to the load of a busy cluster."""
+    """Flag the pairs whose aggressor only adds to a busy cluster's load, or is one of a function's many culprits."""
     curves = read_curves(to_records(evidence.workloads.filter(["workload", "load_curve", "cpu_inflation"])))
     recent = select_period(evidence.incidents, evidence.period.since) if evidence.period else evidence.incidents
     culprits = _list_saturated(recent)
+    small = find_small_culprits(evidence.loss)
     marked = dict(findings)
     for subject, pair in findings.items():
         if not isinstance(pair, NoisyNeighbour) or pair.slowdown is None or pair.aggressor in culprits:
             continue
-        if pair.reason == Reason.HEAVY_LOAD or follows_load(pair.victim, pair.signal, pair.resource, curves):
+        is_load = pair.reason == Reason.HEAVY_LOAD or follows_load(pair.victim, pair.signal, pair.resource, curves)
+        if is_load or (pair.victim, pair.aggressor) in small:
             marked[subject] = replace(pair, is_in_crowd=True)
     return marked
 
@@ -316,6 +323,8 @@ def shorten_names(findings: Findings) -> dict[str, str]:
         names |= {finding.subject.aggressor, finding.victim}
         if isinstance(finding, NodeFinding | Unexplained):
             names.update(finding.suspects)
+        if isinstance(finding, Crowding):
+            names.update(finding.members)
         if isinstance(finding, Dependency):
             names.update([*finding.path, finding.culprit])
     for incident in findings.incidents:
@@ -406,7 +415,7 @@ def _describe_neighbour(row: Mapping[str, Any], saturated: set[str]) -> NoisyNei
     # A workload's usage of all resources rises together, so what it saturates says more than a fit of latency.
     if len(saturated) == 1 and row.get("signal") == Signal.LATENCY:
         [fields["resource"]] = saturated
-    return NoisyNeighbour(**fields)
+    return NoisyNeighbour(**fields, is_of_function=row.get("signal") is None)
 
 
 def _list_node_causes(node_causes: pa.Table, is_reported: Callable[[str], bool]) -> Iterator[OtherCause]:
@@ -430,7 +439,7 @@ def _list_service_slowdowns(
 
     A callee can delay its callers without a clear loss of its own. It then has their periods.
     """
-    periods = list_periods(loss, MEASURED_CAUSES)
+    periods = {subject: times for subject, times in list_periods(loss, MEASURED_CAUSES).items() if not subject.source}
     for caller, cause in product(dependencies, MEASURED_CAUSES):
         if caller.is_confirmed and caller.periods and Subject(cause, caller.path[-1]).id == caller.origin_id:
             periods.setdefault(Subject(cause, caller.path[-1]), caller.periods)

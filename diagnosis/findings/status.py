@@ -29,6 +29,8 @@ _IDENTITY: Final = (
     "periods",
     "part_of",
     "is_in_crowd",
+    "is_of_function",
+    "source",
     "path",
     "origin_id",
     "address",

@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.array_types import Ints
-from featurestore.arrow_conversion import factorize_rows, to_codes, to_floats, to_frame, unique_strings
+from featurestore.arrow_conversion import factorize_rows, to_codes, to_floats, to_frame, to_mask, unique_strings
 from featurestore.numeric.minutes import MINUTES_PER_HOUR, MinuteIndex, encode_minutes, to_minute
 from featurestore.records.causes import Cause
 from featurestore.records.findings import Subject, identify_row
@@ -89,7 +89,8 @@ def list_periods(loss: pa.Table, causes: Collection[Cause]) -> dict[Subject, lis
     usual_s = to_floats(loss["usual_latency_s"])
     mean_slowdown = to_floats(loss["request_s"]) / np.where(usual_s > 0, usual_s, np.nan)
     slowdown = mean_slowdown[shares.row] * shares.share * np.bincount(shares.row)[shares.row]
-    is_slow = ~(slowdown < IMPACT.own_cause)  # Crowding has no usual latency of its own.
+    is_crowding = to_mask(pc.is_in(loss["cause"], pa.array([Cause.CROWDING.value])))
+    is_slow = ~(slowdown < IMPACT.own_cause) | is_crowding[shares.row]
     periods = {}
     for number, slow in pd.Series(shares.minute[is_slow]).groupby(subject[shares.row[is_slow]]):
         minutes = np.unique(slow)

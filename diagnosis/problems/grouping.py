@@ -30,6 +30,7 @@ from featurestore.records.causes import CAUSES, Cause, Scope
 from featurestore.records.finding_parts import ActionKind, FactKind, FindingState
 from featurestore.records.findings import (
     BUSY_CLUSTER,
+    MANY_NEIGHBOURS,
     CpuLimit,
     Crowding,
     Dependency,
@@ -351,7 +352,9 @@ def _sum_up(
         id=worst.problem_id,
         title="",
         cause=Cause.NEIGHBOUR if culprits else _find_cause(harmed),
-        resource=SharedResource.CPU.value if _is_from_load(worst) else worst.resource,
+        resource=SharedResource.CPU.value
+        if _is_from_load(worst) and not _is_function_crowd(worst)
+        else worst.resource,
         kind=worst.kind,
         nodes=sorted({node for each in harmed for node in _list_nodes(each, incidents)}),
         culprits=[] if worst.is_withdrawn else culprits,
@@ -392,6 +395,8 @@ def _find_state(findings: Sequence[Finding]) -> FindingState:
 
 def _find_cause(findings: Sequence[Finding]) -> Cause:
     """Return the cause of a problem without a culprit. Any known one says more than an unexplained slowdown."""
+    if _is_function_crowd(findings[0]):
+        return Cause.CROWDING
     if _is_from_load(findings[0]):
         return BUSY_CLUSTER.cause
     listed = [each for each in findings if not each.is_background]
@@ -404,7 +409,11 @@ def _find_cause(findings: Sequence[Finding]) -> Cause:
 
 
 def _is_from_load(finding: Finding) -> bool:
-    return finding.problem_subject == BUSY_CLUSTER or finding.root_cause is Cause.CROWDING
+    return finding.problem_subject in (BUSY_CLUSTER, MANY_NEIGHBOURS) or finding.root_cause is Cause.CROWDING
+
+
+def _is_function_crowd(finding: Finding) -> bool:
+    return finding.problem_subject.cause is Cause.CROWDING
 
 
 def _find_culprit(finding: Finding) -> str:
@@ -416,6 +425,10 @@ def _list_crowd(findings: Sequence[Finding]) -> list[str]:
     for finding in findings:
         if isinstance(finding, NoisyNeighbour) and finding.is_in_crowd:
             costs[finding.aggressor] += finding.request_s or 0.0
+        elif isinstance(finding, Crowding):  # Only the order of its members is known.
+            weights = [1 / rank for rank in range(1, len(finding.members) + 1)]
+            for member, weight in zip(finding.members, weights, strict=True):
+                costs[member] += (finding.request_s or 0.0) * weight / sum(weights)
     return sorted(costs, key=lambda name: (-costs[name], name))
 
 

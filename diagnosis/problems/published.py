@@ -183,6 +183,7 @@ def read_evidence(snapshot: Snapshot, cluster: str, length: timedelta = DAY) -> 
         period=find_recent_period(snapshot, cluster, length),
         incidents=read_incidents(snapshot, cluster),
         knows_calls=bool(snapshot.learning.get(cluster, {}).get("windows", {}).get("calls")),
+        capacity=snapshot.learning.get(cluster, {}).get("capacity", {}),
         latency_metrics=_list_latency_metrics(snapshot, cluster),
         nodes=_select_cluster(snapshot, "nodes", cluster)["node"].to_pylist(),
         notes=[f"{problem.capitalize()}. To raise the share, {advice}."] if problem else [],

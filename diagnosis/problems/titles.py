@@ -7,10 +7,11 @@ from msgspec.structs import replace
 
 from diagnosis.findings.harm import find_main_origin
 from diagnosis.findings.ranking import RESOURCE_NAMES
-from featurestore.records.causes import CAUSES, Cause
+from featurestore.records.causes import CAUSES, Cause, Crowd
 from featurestore.records.finding_parts import ContentionKind, Fact, FactKind, Harm, Severity
 from featurestore.records.findings import (
     BUSY_CLUSTER,
+    Crowding,
     Dependency,
     Finding,
     NodeFinding,
@@ -87,6 +88,8 @@ def write_title(problem: Problem, findings: Sequence[Finding], names: Names) -> 
         return f"The data no longer shows that {name_cause(worst, names)} harmed {victims}."
     n_others = len(problem.victims) - 1
     more = f"; {count_noun(n_others, 'more victim')}" if n_others else ""
+    if problem.cause is Cause.CROWDING:
+        return _describe_function_crowd(problem, worst, names)
     if isinstance(worst, Dependency) and worst.origin_cause is Cause.CROWDING:
         return _describe_busy_cluster(problem, worst, names)
     if isinstance(worst, Dependency):
@@ -178,6 +181,24 @@ def _describe_busy_cluster(problem: Problem, worst: Finding, names: Names) -> st
     if problem.crowd:
         sentence += f" (most CPU load: {join_workloads(problem.crowd, names, 2)})"
     return f"{sentence}: {describe_problem_effect(worst)}."
+
+
+def _describe_function_crowd(problem: Problem, worst: Finding, names: Names) -> str:
+    if isinstance(worst, Crowding) and worst.source == Crowd.FULL_NODES:
+        cause = f"full nodes (full at {describe_capacity(worst.full_at)})" if worst.full_at else worst.source
+    elif len(problem.crowd) > 2:
+        first, second = (names[name] for name in problem.crowd[:2])
+        cause = f"{len(problem.crowd):,} neighbours together (most by {first} and {second})"
+    else:
+        cause = f"neighbours, probably {join_workloads(problem.crowd, names, 2)}" if problem.crowd else "neighbours"
+    were = "was" if len(problem.victims) == 1 else "were"
+    victims = join_workloads(problem.victims, names, 1)
+    return f"{victims} {were} slowed down by {cause}: {describe_problem_effect(worst)}."
+
+
+def describe_capacity(full_at: tuple[int, int]) -> str:
+    """Format `Crowding.full_at`: "about 8 to 16 runs at once"."""
+    return f"about {' to '.join(map(str, dict.fromkeys(full_at)))} runs at once"
 
 
 def describe_problem_effect(finding: Finding) -> str:
@@ -289,6 +310,8 @@ def name_cause(finding: Finding, names: Names) -> str:
         return names[subject.aggressor]
     if isinstance(finding, Dependency):
         return f"calls to {' → '.join(names[name] for name in finding.path[1:])}"
+    if isinstance(finding, Crowding) and finding.source:
+        return finding.source
     cause = CAUSES[finding.cause].name
     return f"{cause} ({subject.node})" if subject.node else cause
 

@@ -37,6 +37,7 @@ from featurestore.records.finding_parts import (
     Harm,
 )
 from featurestore.records.findings import (
+    Crowding,
     Dependency,
     Finding,
     Findings,
@@ -426,6 +427,8 @@ class _TeamView:
             fields[role] = self._rename(workload)
         for role, workloads in _read_fields(finding, ("underrequested", "suspects")).items():
             fields[role] = list(filter(self._owns, workloads))
+        if isinstance(finding, Crowding):
+            fields["members"] = list(map(self._rename, finding.members))
         if "victim" in own_roles:
             fields |= _read_fields(finding, visible_fields.OWN_LOSS)
         else:

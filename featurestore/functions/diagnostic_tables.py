@@ -10,21 +10,20 @@ import pyarrow as pa
 
 from featurestore.arrow_conversion import from_codes, from_floats
 from featurestore.functions.pairs.classify import PairTable
-from featurestore.functions.regression.reverse_causation import correct_reverse_causation
+from featurestore.functions.pairs.factors import Factors
 from featurestore.functions.types import SparseFit
-from featurestore.schemas import DETAIL_TABLES
+from featurestore.schemas import DETAIL_TABLES, FACTORS
 
 #: The diagnostic tables of the model of functions.
 FIT_TABLES = ("pair_evidence", "fits", "baselines", "covariates")
 
 
 def build_fit_tables(
-    functions: pa.Array, node_types: pa.Array, fits: Sequence[SparseFit], pairs: PairTable
+    functions: pa.Array, node_types: pa.Array, fits: Sequence[SparseFit], pairs: PairTable, factors: Factors
 ) -> dict[str, pa.Table]:
     """Build the `FIT_TABLES` from one fit per function."""
     if not fits:
         return {name: DETAIL_TABLES[name].empty_table() for name in FIT_TABLES}
-    fits = correct_reverse_causation(fits)
     # The pairs that overlapped are in the same order in the pair table and in the concatenated fits.
     rows = np.flatnonzero(pairs.effective_overlaps > 0)
     overlapped = np.concatenate([fit.effective_overlaps > 0 for fit in fits])
@@ -54,6 +53,7 @@ def build_fit_tables(
             reason=pa.array([fit.reason for fit in fits]),
             noise=from_floats(np.array([fit.noise for fit in fits])),
             drift=from_floats(np.array([fit.drift for fit in fits])),
+            **dict(zip(FACTORS, map(from_floats, (*factors.sensitivity, *factors.pressure)), strict=True)),
         ),
         "baselines": _build_table(
             "baselines",

@@ -156,19 +156,12 @@ def _pool_fits(old: SparseFit, new: SparseFit, is_changed: Mask, options: Estima
     repeated_prior = np.where(np.isin(columns, new.columns), prior_precision, 0.0)
     prior_precision[new_at] = new.prior_precision
 
-    def multiply(before: tuple[Floats, Floats], after: tuple[Floats, Floats]) -> tuple[Floats, Floats]:
-        """Multiply two normal likelihoods, each given by its mean and precision."""
-        precision = np.diag(-repeated_prior)
-        shift = np.zeros(len(columns))
-        for index, mean, part in ((old_at, before[0], before[1] * np.outer(discount, discount)), (new_at, *after)):
-            np.add.at(precision.ravel(), (index[:, None] * len(columns) + index).ravel(), part.ravel())
-            shift[index] += part @ mean
-        return Cholesky(precision).solve(shift) if len(columns) else shift, precision
-
-    before = (old.log_slowdown, old.precision)
-    after = (new.log_slowdown, new.precision)
-    log_slowdown, precision = multiply(before, after)
-    halves = zip(old.halves or (before, before), new.halves or (after, after), strict=True)
+    precision = np.diag(-repeated_prior)
+    shift = np.zeros(len(columns))
+    for index, fit, scale in ((old_at, old, np.outer(discount, discount)), (new_at, new, 1.0)):
+        precision[np.ix_(index, index)] += scale * fit.precision
+        shift[index] += (scale * fit.precision) @ fit.log_slowdown
+    log_slowdown = Cholesky(precision).solve(shift) if len(columns) else shift
 
     slowdown, se = np.full((2, len(co_runners)), np.nan)
     at = np.searchsorted(co_runners, columns)
@@ -201,12 +194,21 @@ def _pool_fits(old: SparseFit, new: SparseFit, is_changed: Mask, options: Estima
         log_slowdown=log_slowdown,
         precision=precision,
         prior_precision=prior_precision,
-        halves=tuple(multiply(*pair) for pair in halves) if len(columns) else (),
+        others=_pool_others(old.others, new.others),
         baselines=_blend(old.baselines, new.baselines, share),
         covariate_effects=_blend(old.covariate_effects, new.covariate_effects, share),
         drift=new.drift,
         tail=pool_tail_effects(old.tail, new.tail),
     )
+
+
+def _pool_others(old: tuple[float, float], new: tuple[float, float]) -> tuple[float, float]:
+    """Pool two estimates of the slowdown by rare co-runners. These change, so the old one has the higher floor."""
+    if np.isinf(new[1]):
+        return old
+    old_weight = max(old[1], _CHANGED_ERROR) ** -2.0
+    total = old_weight + max(new[1], 1e-9) ** -2.0
+    return new[0] + (old[0] - new[0]) * old_weight / total, total**-0.5
 
 
 def _limit_columns(fit: SparseFit, options: EstimatorOptions) -> SparseFit:
@@ -220,10 +222,6 @@ def _limit_columns(fit: SparseFit, options: EstimatorOptions) -> SparseFit:
     dropped = by_importance[: -options.max_columns]
     remaining = np.sort(by_importance[-options.max_columns :])
     order = np.append(dropped, remaining)
-
-    def marginalize(precision: Floats) -> Floats:
-        return Cholesky(precision[np.ix_(order, order)]).marginal_precision(len(dropped))
-
     is_dropped = np.isin(fit.co_runners, fit.columns[dropped])
     return replace(
         fit,
@@ -231,9 +229,8 @@ def _limit_columns(fit: SparseFit, options: EstimatorOptions) -> SparseFit:
         se=np.where(is_dropped, np.nan, fit.se),
         columns=fit.columns[remaining],
         log_slowdown=fit.log_slowdown[remaining],
-        precision=marginalize(fit.precision),
+        precision=Cholesky(fit.precision[np.ix_(order, order)]).marginal_precision(len(dropped)),
         prior_precision=fit.prior_precision[remaining],
-        halves=tuple((half[remaining], marginalize(precision)) for half, precision in fit.halves),
     )
 
 

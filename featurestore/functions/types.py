@@ -235,11 +235,11 @@ class _Fit:
             closest to normal on this scale.
         precision: Inverse covariance of these values with the covariates marginalised, shape (m, m).
         prior_precision: The part of its diagonal that comes from the weak prior on the slowdowns, shape (m,).
+        others: The slowdown by one activation of any co-runner without a column, and its standard error.
         baselines: Duration without interference, by node type code.
         noise: Standard deviation of the log duration.
         drift: Mean residual of the newest time block, divided by its standard error.
         covariate_effects: Standard deviation of each covariate group's contribution to the log duration.
-        halves: Log slowdowns and precision from the even and from the odd time blocks, for calibration. May be empty.
         end_corrected: Whether the end-of-run correction was applied.
         tail: Effects on a share of the activations, which `slowdown` does not include.
         node_doubt: Share of the draws of the activations' nodes that differ from the most likely node.
@@ -259,11 +259,11 @@ class _Fit:
     log_slowdown: Floats
     precision: Floats
     prior_precision: Floats = field(default_factory=lambda: np.zeros(0))
+    others: tuple[float, float] = (0.0, float("inf"))
     baselines: Mapping[int, float] = field(default_factory=dict)
     noise: float = float("nan")
     drift: float = float("nan")
     covariate_effects: Mapping[str, float] = field(default_factory=dict)
-    halves: tuple[tuple[Floats, Floats], ...] = ()
     end_corrected: bool = False
     tail: TailEffects = field(default_factory=TailEffects)
     node_doubt: float = 0.0
@@ -332,63 +332,3 @@ class RelatedPairs:
 
 
 NO_RELATED_PAIRS = RelatedPairs()
-
-
-@dataclass(frozen=True, slots=True)
-class PairEvidence:
-    """How strongly the data indicates interference, for each of k function pairs that ran together.
-
-    The pairs are sorted by victim and then by aggressor.
-
-    Attributes:
-        functions: Number of functions, F.
-        victim: Victim codes, shape (k,).
-        aggressor: Aggressor codes, shape (k,).
-        log_odds: Log likelihood ratio of interfering against harmless, shape (k,).
-        weight: Strength of the evidence between 0 and 1, shape (k,).
-        class_likelihoods: Likelihood of being harmless and of each slowdown class, shape (k, 1 + n_classes).
-    """
-
-    functions: int
-    victim: Ints
-    aggressor: Ints
-    log_odds: Floats
-    weight: Floats
-    class_likelihoods: Floats | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class PairPredictions:
-    """Predicted probabilities of interference for the pairs among some functions.
-
-    Attributes:
-        functions: Function codes, ascending, shape (c,).
-        probability: Victim-by-aggressor probabilities, NaN where there is no prediction, shape (c, c).
-    """
-
-    functions: Ints
-    probability: Floats
-
-    def lookup(self, victim: Ints, aggressor: Ints) -> Floats:
-        """Return the predicted probability that each aggressor slows down its victim, or NaN if there is none."""
-        probability = np.full(len(victim), np.nan)
-        if len(self.functions):
-            row, has_victim = self._locate(victim)
-            column, has_aggressor = self._locate(aggressor)
-            predicted = has_victim & has_aggressor
-            probability[predicted] = self.probability[row[predicted], column[predicted]]
-        return probability
-
-    def restrict_to(self, selected: Mask) -> "PairPredictions":
-        """Return only the predictions whose victim and aggressor are both selected by a mask over all functions."""
-        index = np.flatnonzero(selected[self.functions])
-        return PairPredictions(self.functions[index], self.probability[np.ix_(index, index)])
-
-    def pairs(self) -> tuple[Ints, Ints]:
-        """Return the victim and aggressor codes of all predicted pairs, sorted."""
-        row, column = np.nonzero(np.isfinite(self.probability))
-        return self.functions[row], self.functions[column]
-
-    def _locate(self, codes: Ints) -> tuple[Ints, Mask]:
-        index = np.minimum(np.searchsorted(self.functions, codes), len(self.functions) - 1)
-        return index, self.functions[index] == codes

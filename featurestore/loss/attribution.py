@@ -6,7 +6,7 @@ fitted to the same rows, so that an aggressor that has been fixed gets no part o
 """
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -33,7 +33,10 @@ _COMMON_Z = 2.0
 
 
 class KnownCause(NamedTuple):
-    """A noisy neighbour or a CPU limit, whose loss is to be measured. The fields are those of `WINDOW_PAIRS`."""
+    """A noisy neighbour, a CPU limit or a `Crowd` (the `origin`), whose loss is to be measured.
+
+    The other fields are those of `WINDOW_PAIRS`.
+    """
 
     cause: Cause
     victim: str
@@ -41,6 +44,7 @@ class KnownCause(NamedTuple):
     signal: str = "latency"
     resource: str = "cpu"
     busy_usage: float | None = None
+    origin: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +71,17 @@ class LossSplit:
         """Return the split in which the other rows have no work and no excess."""
         by_cause = (self.usual, self.excess, self.variance, self.split_variance, self.added_activity)
         return LossSplit(self.work * is_counted, *(np.where(is_counted[:, None], part, 0.0) for part in by_cause))
+
+    def scale(self, factor: Floats) -> "LossSplit":
+        """Return the split of a measurement that is larger by a factor in each row, shape (n,)."""
+        factor = factor[:, None]
+        return replace(
+            self,
+            usual=self.usual * factor,
+            excess=self.excess * factor,
+            variance=self.variance * factor**2,
+            split_variance=self.split_variance * factor**2,
+        )
 
 
 class HourlySums(NamedTuple):
@@ -180,18 +195,25 @@ def _estimate_split_variance(exposed_work: Floats, predicted: Floats, variance: 
 
 
 def sum_hours(
-    rows: VictimRows, split: LossSplit, cause: int, activity: Floats, base: Floats | float = 0.0
+    rows: VictimRows,
+    split: LossSplit,
+    cause: int,
+    activity: Floats,
+    base: Floats | float = 0.0,
+    share: Floats | None = None,
 ) -> HourlySums:
     """Sum the part of one cause, given its activity in each row.
 
     The slowdown is ``sum(excess) / sum((usual + base) * added_activity)``. For waiting, `base` is the CPU time.
+    The loss is the cause's hourly `share` of a total, or else what stands out from noise by itself.
     """
     excess = split.excess[:, cause]
     variance = split.variance[:, cause]
     usual = split.usual[:, cause]
     hourly = rows.sum_by_hour(excess)
-    loss = remove_noise(np.nan_to_num(hourly), rows.sum_by_hour(variance))
-    loss[np.isnan(hourly)] = np.nan
+    if share is None:
+        share = remove_noise(np.nan_to_num(hourly), rows.sum_by_hour(variance))
+    loss = np.where(np.isnan(hourly), np.nan, share)
     is_affected = (activity >= BUSY_ACTIVITY) & np.isfinite(excess)
 
     def sum_affected(values: Floats) -> Floats:

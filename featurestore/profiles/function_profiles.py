@@ -4,12 +4,12 @@ For each step, function and node, the usage of the function's pods is divided by
 there. Quantiles over these steps are weighted by the same time, so that idle pods do not distort the profile. Memory
 is not a rate: it is the working set of one pod.
 
-A share is an amount divided by a node's capacity. If nodes do not report their network or disk bandwidth, the highest
-observed usage stands in for it. A level rates a share as "low", "medium" or "high".
+A share is an amount divided by a node's capacity. If nodes do not report it, the highest observed usage stands in for
+it. A level rates a share as "low", "medium" or "high".
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 
 import msgspec
@@ -48,8 +48,8 @@ SMALL_AMOUNTS = np.array([0.1, 128 * 2**20, 1e6, 1e6])
 MIN_BUSY_S_PER_START = 20.0
 #: The usage of a pod's start can appear this much before or after its first activation.
 _START_BLUR_US = 15_000_000
-#: Lower bounds for bandwidths that nodes do not report: gigabit Ethernet and a basic solid-state disk.
-_MIN_CAPACITY: Mapping[str, float] = {"network_bytes_per_s": 125e6, "disk_bytes_per_s": 200e6}
+#: Lower bounds for what nodes do not report: a small virtual machine, gigabit Ethernet and a basic solid-state disk.
+_MIN_CAPACITY = (2.0, 8.0 * 2**30, 125e6, 200e6)
 #: Level thresholds are fitted to an evenly spaced sample of at most this many shares.
 _MAX_THRESHOLD_VALUES = 200
 
@@ -124,11 +124,9 @@ def measure_amounts(
     return Profiles(function, slot - 1, p50, p95, invocation, np.full_like(p50, np.nan)), peak_usage
 
 
-def add_node_shares(profiles: Profiles, peak_usage: Floats, specs: pa.Table, node_types: pa.Array) -> Profiles:
-    """Fill in `Profiles.share`. `profiles` and `peak_usage` come from `measure_amounts`."""
-    return replace(
-        profiles, share=profiles.p50 / node_capacity(specs, peak_usage, node_types)[profiles.node_type + 1]
-    )
+def read_declared_amounts(declared: pa.Table) -> Floats:
+    """Return the amounts in imported profiles, shape (n_rows, 4), NaN where a row has none."""
+    return np.column_stack([to_floats(declared[name]) for name in AMOUNTS])
 
 
 def find_dominant_resource(share: Sequence[float] | Floats) -> str:
@@ -143,6 +141,14 @@ def find_dominant_resource(share: Sequence[float] | Floats) -> str:
     if len(ranked) > 1 and ranked[0][0] < 1.5 * ranked[1][0] * (1 - 1e-9):  # Allow for rounding: 0.3 is 1.5 x 0.2.
         return "mixed"
     return ranked[0][1]
+
+
+def find_highest_level(levels: Sequence[str]) -> str:
+    """Return the only resource with the highest of some levels, or "mixed", or "none" if no level is above low."""
+    for level in ("high", "medium"):
+        if level in levels:
+            return RESOURCES[levels.index(level)] if levels.count(level) == 1 else "mixed"
+    return "none"
 
 
 def fit_level_thresholds(share: Floats) -> Floats:
@@ -355,8 +361,8 @@ def node_capacity(specs: pa.Table, peak_usage: Floats, node_types: pa.Array) -> 
             values = reported[((node_type == row - 1) | (row == 0)) & np.isfinite(reported) & (reported > 0)]
             if len(values):
                 capacity[row, column] = np.median(values)
-            elif amount in _MIN_CAPACITY:
-                capacity[row, column] = max(_MIN_CAPACITY[amount], float(peak_usage[column]))
+            else:
+                capacity[row, column] = max(_MIN_CAPACITY[column], float(peak_usage[column]))
     return capacity
 
 

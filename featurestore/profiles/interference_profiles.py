@@ -1,12 +1,12 @@
 """Summarise the pair table as one interference profile per workload.
 
 A profile has two *sides*: the slowdown that the workload causes, and the slowdown that it suffers. The *score* of a
-side is the mean over the other workloads, and needs a measured pair. Predicted pairs count too, so that it depends
-less on which neighbours the workload happened to meet. The scores correspond to the pressure and the sensitivity of
-Bubble-Up, but real neighbours take the place of a synthetic stress test.
+side is the mean over the other workloads. For a function, that includes the functions that it never met, with the
+product of their factors (`featurestore.functions.pairs.factors`). So it needs enough runs in company, but with no
+particular neighbour. Any other workload needs a measured pair.
 
 References:
-    Mars et al., Bubble-Up, MICRO (2011) 248. Delimitrou and Kozyrakis, Paragon, ASPLOS (2013) 77.
+    Delimitrou and Kozyrakis, Paragon, ASPLOS (2013) 77.
 """
 
 from collections import Counter
@@ -23,12 +23,15 @@ from featurestore.arrow_conversion import to_frame
 from featurestore.profiles.function_profiles import AMOUNTS, RESOURCES
 from featurestore.profiles.side_classifier import MIN_CONFIDENCE, SidePredictions, predict_side
 from featurestore.records.interference_classes import SIDES, ClassReason, ClassSource, InterferenceClass
-from featurestore.records.verdicts import PairStatus, Verdict
+from featurestore.records.verdicts import PairStatus, Reason, Verdict
 from featurestore.schemas import INTERFERENCE_PROFILES
+from pipeline.function_names import is_unidentified
 
-#: A side is high from this score on. It is the smallest slowdown that counts as interference in a pair.
+#: A side is high from this score on. It is the smallest slowdown that counts as interference in a pair. The side also
+#: needs a found pair, or an interval that lies above half of this value.
 MIN_SCORE = 0.05
-#: A side is low only if at least this many of its measured pairs, and half of them, are found or cleared.
+#: A side is low if its interval lies below that score, or if at least this many of its measured pairs, and half of
+#: them, are found or cleared.
 _MIN_DECIDED_PAIRS = 3
 #: Any function looks insensitive next to quiet neighbours, and quiet next to insensitive ones. So a low side
 #: also needs a partner that has a found pair in that role, or else this many partners, or half of all functions.
@@ -67,11 +70,11 @@ class _Side:
 
 
 def build_interference_profiles(
-    pairs: pa.Table, window_pairs: pa.Table, functions: pa.Table
+    pairs: pa.Table, window_pairs: pa.Table, functions: pa.Table, fits: pa.Table, *, may_be_full: bool = False
 ) -> tuple[pa.Table, dict[str, float]]:
     """Profile the workloads that have a measured pair, and predict the functions' sides that are not measured.
 
-    The arguments are the model's tables of the same names.
+    The arguments are the model's tables of the same names. If the nodes `may_be_full`, no factor makes a side high.
 
     Returns:
         An `INTERFERENCE_PROFILES` table, which omits the workloads that are no functions and have no measured pair,
@@ -80,49 +83,80 @@ def build_interference_profiles(
     usage = to_frame(functions)
     usage = usage[usage["node_type"] == ""].set_index("function")
     estimates = _select_estimates(pairs, window_pairs)
-    measured = estimates[estimates["status"] == PairStatus.OBSERVED].copy()
-    all_pairs = pd.concat([measured, _expect_slowdowns(estimates, measured)])
+    measured = estimates[estimates["status"] == PairStatus.OBSERVED].dropna(subset="slowdown")
+    factors = to_frame(fits).set_index("function")
+    factors.loc[
+        factors.index.map(is_unidentified).to_numpy(bool) | may_be_full, ["sensitivity_low", "pressure_low"]
+    ] = 0.0
     from_activations = measured[measured["signal"].isna()]
     for _, own_pairs in from_activations.groupby("victim"):
         measured.loc[own_pairs.index, "resource"] = _infer_resources(own_pairs, usage)
 
-    caused = _summarize_sides(measured, all_pairs, "aggressor", usage.index)
-    suffered = _summarize_sides(measured, all_pairs, "victim", usage.index)
+    caused = _summarize_sides(measured, _score_sides(estimates, factors, "aggressor"), "aggressor", usage.index)
+    suffered = _summarize_sides(measured, _score_sides(estimates, factors, "victim"), "victim", usage.index)
     predictions = []
     for role, sides in (("aggressor", caused), ("victim", suffered)):
         labels = {name: side.is_high for name, side in sides.items() if side.is_known}
         predictions.append(predict_side(usage, measured.set_index(role), labels))
+    obstacles = _find_obstacles(estimates, factors, usage)
     rows = []
     for name in sorted({*caused, *suffered, *usage.index}):
         profile = _complete_profile(name, caused.get(name, _Side()), suffered.get(name, _Side()), predictions)
+        if name in obstacles and not profile.get("class_source") and name not in suffered:
+            profile["class_reason"] = obstacles[name]
         rows.append({"workload": name, **profile})
     return pa.Table.from_pylist(rows, INTERFERENCE_PROFILES), _describe_skill(predictions)
 
 
 def _select_estimates(pairs: pa.Table, window_pairs: pa.Table) -> pd.DataFrame:
-    """Return the estimates for two different workloads, with the resource that the window model names."""
+    """Return the pairs of two different workloads, with the resource that the window model names."""
     keys = ["victim", "aggressor"]
     rows = to_frame(
-        pairs.select([*keys, "status", "verdict", "slowdown", "probability", "effective_overlaps", "signal"])
+        pairs.select(
+            [*keys, "status", "verdict", "reason", "slowdown", "probability", "effective_overlaps", "signal"]
+        )
     )
     rows = rows[rows["victim"] != rows["aggressor"]]
     resources = to_frame(window_pairs.select([*keys, "resource"]))
-    return rows.dropna(subset="slowdown").merge(resources, how="left", on=keys)
+    return rows.merge(resources, how="left", on=keys)
 
 
-def _expect_slowdowns(estimates: pd.DataFrame, measured: pd.DataFrame) -> pd.DataFrame:
-    """Return the predicted pairs among the measured workloads, with an approximate expected slowdown.
+def _score_sides(estimates: pd.DataFrame, factors: pd.DataFrame, role: str) -> pd.DataFrame:
+    """Return each workload's `score` in a role, and for a function with a factor its interval `low` to `high`."""
+    own, other = ("sensitivity", "pressure") if role == "victim" else ("pressure", "sensitivity")
+    partner = "aggressor" if role == "victim" else "victim"
+    # A neighbour whose factor is unknown counts as an average one.
+    partners = factors[other].astype(float)
+    has_met = partners.index.isin(estimates[partner])
+    partners = partners[has_met | partners.notna()].fillna(1.0 if role == "victim" else partners.mean()).dropna()
+    listed = estimates[estimates["status"].isin([PairStatus.OBSERVED, PairStatus.PREDICTED])]
+    listed = listed.assign(factor=partners.reindex(listed[partner]).to_numpy())
+    by_name = listed.groupby(role)[["slowdown", "factor"]]
+    names = factors[own].dropna().index.union(listed[role][listed["status"] == PairStatus.OBSERVED].unique())
+    sums, counts = (table.reindex(names, fill_value=0) for table in (by_name.sum(), by_name.count()))
+    factor = factors.reindex(names)[[own, f"{own}_low", f"{own}_high"]].astype(float)
 
-    The stored slowdown is a median, which is close to zero unless interference is more likely than not.
-    """
-    names = {*measured["victim"], *measured["aggressor"]}
-    pairs = estimates[estimates["status"] == PairStatus.PREDICTED]
-    pairs = pairs[pairs["victim"].isin(names) & pairs["aggressor"].isin(names)]
-    is_found = measured["verdict"].eq(Verdict.FOUND) & measured["signal"].isna()
-    if not is_found.any():
-        return pairs
-    typical = measured["slowdown"][is_found].median()
-    return pairs.assign(slowdown=np.maximum(pairs["slowdown"], pairs["probability"] * typical))
+    others = partners.sum() - partners.reindex(names, fill_value=0.0)
+    n_others = len(partners) - names.isin(partners.index)
+    n_unmet = (n_others - counts["factor"]).where(factor[own].notna(), 0)
+    unmet = (factor[own] * (others - sums["factor"])).fillna(0.0)
+    score = (sums["slowdown"] + unmet) / (counts["slowdown"] + n_unmet)
+    mean_other = (others / n_others).where(n_others >= _MIN_DECIDED_PAIRS)
+    bounds = {end: factor[f"{own}_{end}"] * mean_other for end in ("low", "high")}
+    return pd.DataFrame({"score": score.clip(lower=0.0), **bounds}).dropna(subset="score")
+
+
+def _find_obstacles(estimates: pd.DataFrame, fits: pd.DataFrame, usage: pd.DataFrame) -> dict[str, str]:
+    """Return why more runs of the same kind would not show the sensitivity of some functions."""
+    has_run = usage["activations"].reindex(fits.index, fill_value=0) > 0
+    is_inseparable = estimates["reason"].isin([Reason.INSEPARABLE, Reason.CALLS]).groupby(estimates["victim"]).all()
+    rules = {
+        ClassReason.INSEPARABLE: is_inseparable,
+        ClassReason.NO_NEIGHBOURS: fits["reason"].eq("no neighbours"),
+        ClassReason.CONSTANT_DURATION: fits["reason"].eq("constant duration"),
+        ClassReason.NO_USABLE_RUNS: fits["runs"].eq(0) & has_run,
+    }
+    return {name: reason for reason, applies in rules.items() for name in applies.index[applies]}
 
 
 def _infer_resources(pairs: pd.DataFrame, usage: pd.DataFrame) -> list[str]:
@@ -158,9 +192,8 @@ def _rises_with(slowdown: Floats, amount: Floats) -> bool:
 
 
 def _summarize_sides(
-    measured: pd.DataFrame, all_pairs: pd.DataFrame, role: str, functions: pd.Index
+    measured: pd.DataFrame, scores: pd.DataFrame, role: str, functions: pd.Index
 ) -> dict[str, _Side]:
-    scores = all_pairs.groupby(role)["slowdown"].mean().to_dict()
     found = measured[measured["verdict"] == Verdict.FOUND]
     resources = {name: _find_main_resource(own_pairs) for name, own_pairs in found.groupby(role)}
     counts = Counter(zip(measured[role], measured["verdict"], strict=True))
@@ -168,19 +201,20 @@ def _summarize_sides(
     decided = measured[measured["verdict"].isin([Verdict.FOUND, Verdict.CLEARED])]
     with_revealing_partner = set(decided[role][decided[partner].isin(found[partner])])
     sides = {}
-    for name, n_pairs in Counter(measured[role]).items():
-        score = max(scores[name], 0.0)
+    n_pairs = Counter(measured[role])
+    for name, score, low, high in scores.itertuples():
         n_found = counts[name, Verdict.FOUND]
-        n_required = max(_MIN_DECIDED_PAIRS, n_pairs / 2)
+        n_required = max(_MIN_DECIDED_PAIRS, n_pairs[name] / 2)
         if name in functions and name not in with_revealing_partner:
             n_required = max(n_required, min(_MIN_ARBITRARY_PARTNERS, len(functions) / 2))
+        has_enough_verdicts = n_found + counts[name, Verdict.CLEARED] >= n_required
         sides[name] = _Side(
             score=score,
             resource=resources.get(name, ""),
             has_found_pair=n_found > 0,
             has_harmful_pair=n_found + counts[name, Verdict.SUSPECTED] > 0,
-            is_high=score >= MIN_SCORE and n_found > 0,
-            is_low=score < MIN_SCORE and n_found + counts[name, Verdict.CLEARED] >= n_required,
+            is_high=score >= MIN_SCORE and (n_found > 0 or low >= MIN_SCORE / 2),
+            is_low=score < MIN_SCORE and (has_enough_verdicts or high < MIN_SCORE),
         )
     return sides
 

@@ -5,10 +5,8 @@ that it causes also refer. Levels and the dominant resource follow the same rule
 (`function_profiles`).
 """
 
-import numpy as np
 import pyarrow as pa
 
-from featurestore.array_types import Floats
 from featurestore.arrow_conversion import from_frame
 from featurestore.profiles import function_profiles
 from featurestore.profiles.function_profiles import AMOUNTS, RESOURCES
@@ -16,8 +14,6 @@ from featurestore.schemas import WORKLOAD_PROFILES
 
 #: Quantile of a pod's usage that counts as its typical busy usage.
 _BUSY_QUANTILE = 0.9
-#: Lower bounds for the capacity of nodes without a specification, for each of `AMOUNTS`: 2 cores and 8 GiB.
-_MIN_NODE_CAPACITY = np.array([2.0, 8.0 * 2**30, 0.0, 0.0])
 
 
 def build_workload_profiles(windows: pa.Table, specs: pa.Table) -> pa.Table:
@@ -35,16 +31,10 @@ def build_workload_profiles(windows: pa.Table, specs: pa.Table) -> pa.Table:
     busy = busy.set_axis(busy.index.astype(str)).sort_index()
     node_peak = usage.groupby(["node", "time"], observed=True)[list(AMOUNTS)].sum().max().fillna(0.0)
 
-    share = busy.to_numpy() / _typical_capacity(specs, node_peak.to_numpy())
+    [capacity] = function_profiles.node_capacity(specs, node_peak.to_numpy(), pa.array([], pa.string()))
+    share = busy.to_numpy() / capacity
     thresholds = function_profiles.fit_level_thresholds(share)
     share = function_profiles.drop_small_amounts(share, busy.to_numpy())
     busy[list(RESOURCES)] = [function_profiles.classify_levels(row, thresholds) for row in share] or ""
     busy["dominant"] = [function_profiles.find_dominant_resource(row) for row in share] or ""
     return from_frame(busy.reset_index(), WORKLOAD_PROFILES)
-
-
-def _typical_capacity(specs: pa.Table, node_peak: Floats) -> Floats:
-    """Return the capacity of a typical node for each of `AMOUNTS`."""
-    [reported] = function_profiles.node_capacity(specs, node_peak, pa.array([], pa.string()))
-    capacity: Floats = np.where(np.isfinite(reported), reported, np.maximum(node_peak, _MIN_NODE_CAPACITY))
-    return capacity

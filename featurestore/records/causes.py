@@ -39,6 +39,13 @@ class Cause(StrEnum):
     LOST_NODE = auto()
 
 
+class Crowd(StrEnum):
+    """The ``origin`` of a function's crowding. That of a service is empty."""
+
+    NEIGHBOURS = "many neighbours"
+    FULL_NODES = "full nodes"
+
+
 class IncidentCause(StrEnum):
     """The party that is responsible for an incident."""
 

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, TypeVar, get_args
 
 import msgspec
 
-from featurestore.records.causes import CAUSES, Cause, Scope
+from featurestore.records.causes import CAUSES, Cause, Crowd, Scope
 from featurestore.records.finding_parts import (
     Acceptance,
     AcceptedAnnotation,
@@ -94,7 +94,7 @@ def identify_row(name: str, victim: str, aggressor: str, node: str, resource: st
     """Return the subject of a row of `featurestore.records.hourly_loss`, given the `name` of its cause."""
     cause = Cause(name)
     if cause is Cause.CROWDING:  # Its rows name the workloads that add to the load, but accuse none.
-        return Subject(cause, victim)
+        return Subject(cause, victim, source=origin)
     if cause is Cause.DEPENDENCY:
         return Subject(cause, victim, source=origin)
     if CAUSES[cause].scope is Scope.RESOURCE:
@@ -109,6 +109,8 @@ def identify_slow_callee(callee: str) -> Subject:
 
 #: The problem of all harm that comes from the CPU load of many workloads together.
 BUSY_CLUSTER: Final = Subject(Cause.OVERCOMMITTED_NODE, related=SharedResource.CPU)
+#: The problem of all functions that many neighbours slow down together.
+MANY_NEIGHBOURS: Final = Subject(Cause.CROWDING, source=Crowd.NEIGHBOURS.value)
 
 
 #: The causes that the measurements of a workload can show without an incident or a fit.
@@ -274,6 +276,7 @@ class NoisyNeighbour(_Finding, frozen=True, kw_only=True, tag=Cause.NEIGHBOUR.va
         worst: Its worst occurrence, if it has any.
         healthy_memory: For a shortage of memory, the most that a pod of the aggressor used while it was well.
         is_in_crowd: Whether the aggressor only adds its share of the load, and is the culprit of no incident.
+        is_of_function: Whether the slowdown was estimated from the victim's activations.
     """
 
     rank: int = 0
@@ -298,6 +301,7 @@ class NoisyNeighbour(_Finding, frozen=True, kw_only=True, tag=Cause.NEIGHBOUR.va
     worst: WorstOccurrence | None = None
     healthy_memory: float | None = None
     is_in_crowd: bool = False
+    is_of_function: bool = False
 
     @property
     def subject(self) -> Subject:
@@ -307,7 +311,9 @@ class NoisyNeighbour(_Finding, frozen=True, kw_only=True, tag=Cause.NEIGHBOUR.va
     @property
     def problem_subject(self) -> Subject:
         """The subject that it shares with the other findings of the same problem."""
-        return BUSY_CLUSTER if self.is_in_crowd else super().problem_subject
+        if self.is_in_crowd:
+            return MANY_NEIGHBOURS if self.is_of_function else BUSY_CLUSTER
+        return super().problem_subject
 
     @property
     def is_from_pressure(self) -> bool:
@@ -390,12 +396,27 @@ class Unexplained(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.UNEXPLAI
 
 
 class Crowding(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.CROWDING.value):
-    """A service that the CPU load of all its neighbours together slows down, besides those that have a finding."""
+    """A workload that all its neighbours together slow down, besides those that have a finding.
+
+    Attributes:
+        source: For a function, a `Crowd`. For a service it is "", and the cause is the neighbours' CPU load.
+        members: The neighbours of a function that are estimated to cause most of its delay, the largest first.
+        full_at: The number of typical activations that fill the smallest and the largest nodes.
+    """
+
+    source: str = ""
+    members: list[str] = []
+    full_at: tuple[int, int] | None = None
+
+    @property
+    def subject(self) -> Subject:
+        """What identifies this finding."""
+        return Subject(self.cause, self.victim, source=self.source)
 
     @property
     def problem_subject(self) -> Subject:
         """The subject that it shares with the other findings of the same problem."""
-        return BUSY_CLUSTER
+        return Subject(self.cause, source=self.source) if self.source else BUSY_CLUSTER
 
 
 class Dependency(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.DEPENDENCY.value):

@@ -27,7 +27,7 @@ CLASS_ORDER: Final = (InterferenceClass.BOTH, *SIDES, InterferenceClass.NEUTRAL,
 
 
 class ClassSource(StrEnum):
-    """Whether a class comes from the workload's own pairs alone, or needs the classifier."""
+    """Whether a class comes from the workload's own runs or windows alone, or needs the classifier."""
 
     MEASURED = "measured"
     PREDICTED = "predicted"
@@ -38,6 +38,10 @@ class ClassReason(StrEnum):
 
     NO_PAIRS = "no_pairs"
     NO_USAGE = "no_usage"
+    NO_USABLE_RUNS = "no_usable_runs"
+    CONSTANT_DURATION = "constant_duration"
+    NO_NEIGHBOURS = "no_neighbours"
+    INSEPARABLE = "inseparable"
     TOO_FEW_EXAMPLES = "too_few_examples"
     NO_SKILL = "no_skill"
     IN_DOUBT = "in_doubt"
@@ -50,13 +54,17 @@ class ClassReason(StrEnum):
 _NO_PAIRS: Final = "no slowdown of any of its pairs could be estimated yet"
 _EXPLANATIONS: Final[Mapping[str, str]] = {
     ClassReason.NO_PAIRS: _NO_PAIRS,
+    ClassReason.NO_USABLE_RUNS: "none of its runs succeeded on a known node",
+    ClassReason.CONSTANT_DURATION: "all its runs have the same recorded duration, so no slowdown can show",
+    ClassReason.NO_NEIGHBOURS: "it has hardly ever run at the same time as a neighbour",
+    ClassReason.INSEPARABLE: "it always runs with the same neighbours, so there is nothing to compare with",
     ClassReason.NO_USAGE: f"{_NO_PAIRS}, and a prediction needs its usage (colocate import profiles)",
     ClassReason.TOO_FEW_EXAMPLES: f"{_NO_PAIRS}, and too few functions of each class are known to predict from",
     ClassReason.NO_SKILL: f"{_NO_PAIRS}, and usage does not predict the class in this cluster",
     ClassReason.IN_DOUBT: f"{_NO_PAIRS}, and its usage fits more than one class",
-    ClassReason.INCONCLUSIVE: "too few of its pairs have a verdict",
-    ClassReason.MAY_BE_NOISY: "too few pairs have a verdict to tell whether it is noisy",
-    ClassReason.MAY_BE_SENSITIVE: "too few pairs have a verdict to tell whether it is sensitive",
+    ClassReason.INCONCLUSIVE: "it has too few runs next to neighbours, or their durations vary too much",
+    ClassReason.MAY_BE_NOISY: "there is too little data to tell whether it is noisy",
+    ClassReason.MAY_BE_SENSITIVE: "there is too little data to tell whether it is sensitive",
     ClassReason.SINGLE_PAIRS: "single pairs do interfere (colocate interference)",
 }
 
@@ -72,10 +80,10 @@ def describe_profile(profile: Mapping[str, Any]) -> str:
     if profile["class_source"] == ClassSource.MEASURED:
         if profile["slowdown_caused"] is not None:
             size = _describe_size(profile["slowdown_caused"], profile["caused_through"])
-            clauses.append(f"slows a typical measured neighbour by {size}")
+            clauses.append(f"slows an average neighbour by {size}")
         if profile["slowdown_suffered"] is not None:
             size = _describe_size(profile["slowdown_suffered"], profile["suffered_through"])
-            clauses.append(f"a typical measured neighbour slows it by {size}")
+            clauses.append(f"an average neighbour slows it by {size}")
     if profile["class_reason"]:
         clauses.append(_EXPLANATIONS[profile["class_reason"]])
     if not clauses:

@@ -22,7 +22,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
         nodes: The nodes on which harm was seen.
         culprits: The workload that is to blame, if any.
         suspects: The workloads that may be to blame.
-        crowd: In a busy cluster, the workloads whose share of the load cost most, the largest first.
+        crowd: In a busy cluster or among many neighbours, the workloads whose share cost most, the largest first.
         victims: The workloads that were harmed in the period, the worst first. They include the callers that waited.
         impact: That of its worst victim, or None without a measured slowdown. See `featurestore.records.impact`.
         severity: The highest severity of its unsolved findings or, if all are solved, of those.

@@ -247,7 +247,7 @@ _MEANINGS: Final = {
     ),
     Reason.PREDICTED: _Meaning(
         Verdict.UNKNOWN,
-        "the two overlapped too briefly or too rarely, so the estimate comes from similar functions",
+        "the two overlapped rarely or never, so the estimate comes mainly from their runs with other functions",
         PairStatus.PREDICTED,
     ),
     Reason.REPEATED_INCIDENTS: _Meaning(Verdict.FOUND, "the neighbour caused several incidents", PairStatus.UNKNOWN),

@@ -17,6 +17,7 @@ from duckdb import DuckDBPyConnection
 from featurestore.records.interference_classes import ClassReason, InterferenceClass
 from featurestore.registry.models import PUBLISHED_TABLES
 from featurestore.registry.snapshot_file import OutdatedSnapshot, is_damaged, load_snapshot, write_snapshot
+from featurestore.schemas import FACTORS
 from featurestore.snapshot import TABLES, Snapshot
 from featurestore.store import damaged_files, incident_queries, loss_queries, queries, regions
 from featurestore.store.cpu_usage import read_cpu_usage
@@ -56,7 +57,7 @@ _WORKLOAD_SUMMARIES = f"""
 WITH functions AS (
     SELECT model, cluster, function AS workload, dominant, cpu, memory, network, disk, cpu_cores, memory_bytes,
         network_bytes_per_s, disk_bytes_per_s, 'activations' AS signal, coalesce(fits.reason = '', false) AS assessed,
-        coalesce(fits.reason, 'too_little_history') AS reason, activations AS requests
+        coalesce(fits.reason, 'too_little_history') AS reason, activations AS requests, {", ".join(FACTORS)}
     FROM function_profiles AS f LEFT JOIN fits USING (model, cluster, function)
     WHERE node_type = '' AND NOT starts_with(function, '{REGION_PREFIX}') AND (activations > 0 OR NOT EXISTS (
         FROM workload_profiles AS w WHERE w.model = f.model AND w.cluster = f.cluster AND w.workload = f.function
@@ -228,21 +229,17 @@ def _read_model_table(con: DuckDBPyConnection, name: str, store_table: str) -> p
 def _training_metrics(metrics: Mapping[str, Any]) -> dict[str, dict[str, float]]:
     """Flatten a trained model's nested quality metrics into ``{metric: {key: number}}`` for the snapshot file.
 
-    ``drift`` measures how far recent durations deviate from the model.
-    The bins of the calibration curve are keyed ``status/number``: ``stated`` is a bin's predicted
-    probability, and ``found`` its observed frequency. ``full_nodes`` holds, by node, the slowdown that a new
-    activation can expect because the node is full. ``fitted_until`` is the end of the newest fitted activation, in
-    epoch seconds.
+    ``drift`` measures how far recent durations deviate from the model. ``full_nodes`` holds, by node, the slowdown
+    that a new activation can expect because the node is full. ``fitted_until`` is the end of the newest fitted
+    activation, in epoch seconds. ``capacity`` is the number of typical activations that fill each node type.
     """
-    flat = {name: dict(metrics[name]) for name in ("drift", "full_nodes", "classifier") if metrics.get(name)}
+    flat = {
+        name: dict(metrics[name]) for name in ("drift", "full_nodes", "capacity", "classifier") if metrics.get(name)
+    }
     if fitted_until := metrics.get("fitted_until"):
         flat["activations"] = {"fitted_until": fitted_until / 1e6}
     if calls := metrics.get("windows", {}).get("calls"):  # the number of known calls between workloads
         flat["windows"] = {"calls": calls}
-    for status, status_metrics in metrics.get("calibration", {}).items():
-        for number, bin_metrics in enumerate(status_metrics.get("bins", ())):
-            for name in ("stated", "found"):
-                flat.setdefault(name, {})[f"{status}/{number}"] = bin_metrics[name]
     return flat
 
 

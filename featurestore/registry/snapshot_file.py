@@ -140,6 +140,8 @@ def load_snapshot(path: Path, directory: Path | None = None) -> Snapshot:
     except (OverflowError, IndexError, pa.ArrowException) as error:
         raise BadInput(f"{path}: cannot be read as a snapshot: {str(error).splitlines()[0]}") from error
     for name, schema in TABLES.items():
+        if name in tables:
+            tables[name] = _add_new_figures(tables[name], schema)
         if name not in tables or not tables[name].schema.equals(schema):
             raise OutdatedSnapshot(
                 f"{path}: table {name} has an outdated schema; run colocate learn to publish a new snapshot"
@@ -156,6 +158,14 @@ def load_snapshot(path: Path, directory: Path | None = None) -> Snapshot:
         header.learning,
         header.alias_key,
     )
+
+
+def _add_new_figures(table: pa.Table, schema: pa.Schema) -> pa.Table:
+    """Add nulls for the numbers that the version that wrote a table did not estimate."""
+    for index, field in enumerate(schema):
+        if field.type == pa.float64() and field.name not in table.column_names and index <= table.num_columns:
+            table = table.add_column(index, field, pa.nulls(len(table), field.type))
+    return table
 
 
 def is_damaged(path: Path) -> bool:

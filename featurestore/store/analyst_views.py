@@ -6,6 +6,7 @@ Nobody queries them in the store. They are copied out of it in short transaction
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from featurestore.records.verdicts import Reason, Verdict
 from featurestore.store import time_ranges
 from featurestore.store.database import Store
 from featurestore.store.profile_history import OF_ACTIVE_MODEL, PROFILES
@@ -59,6 +60,13 @@ VIEWS: Final[Mapping[str, str]] = {
             coalesce(pairs.signal, 'activations') AS signal, added_wait, period_start, period_end
         FROM pairs {OF_ACTIVE_MODEL} LEFT JOIN window_pairs USING (model, cluster, victim, aggressor)
         WHERE node_type = ''
+        UNION ALL BY NAME
+        SELECT * EXCLUDE (model) FROM (
+            SELECT model, cluster, v.function AS victim, a.function AS aggressor, '{Verdict.UNKNOWN}' AS verdict,
+                '{Reason.PREDICTED}' AS reason, v.sensitivity * a.pressure AS slowdown, 'activations' AS signal
+            FROM fits AS v {OF_ACTIVE_MODEL} JOIN fits AS a USING (model, cluster)
+            WHERE victim <> aggressor AND slowdown IS NOT NULL
+        ) ANTI JOIN pairs USING (model, cluster, victim, aggressor)
     """,
     "profiles": PROFILES,
     "nodes": """

@@ -5,19 +5,22 @@ from typing import Final
 
 from duckdb import DuckDBPyConnection
 
+from featurestore.schemas import FACTORS
+
 OF_ACTIVE_MODEL: Final = "SEMI JOIN (FROM models WHERE active) AS m USING (model, cluster)"
 
 #: The view ``profiles``. The table ``profile_history`` has the same columns, and ``time``.
 PROFILES: Final = f"""
     WITH functions AS (
-        SELECT *, function AS workload, true AS is_function FROM function_profiles WHERE node_type = ''
+        SELECT *, function AS workload, true AS is_function
+        FROM function_profiles LEFT JOIN fits USING (model, cluster, function) WHERE node_type = ''
     ), others AS (
         SELECT *, false AS is_function FROM workload_profiles ANTI JOIN functions USING (model, cluster, workload)
     )
     SELECT cluster, workload, is_function, dominant, cpu, memory, network, disk,
         cpu_cores, memory_bytes, network_bytes_per_s, disk_bytes_per_s,
         interference_class, class_source, slowdown_caused, slowdown_suffered,
-        noisy_probability, sensitive_probability, activations, p50_ms, p95_ms
+        noisy_probability, sensitive_probability, activations, p50_ms, p95_ms, {", ".join(FACTORS)}
     FROM (FROM functions UNION ALL BY NAME FROM others) AS p {OF_ACTIVE_MODEL}
     LEFT JOIN interference_profiles USING (model, cluster, workload)
 """

@@ -5,6 +5,7 @@ Older hours keep what was concluded then, and outlast the data that they came fr
 """
 
 import json
+import math
 from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Final, get_args
@@ -19,7 +20,9 @@ from featurestore.loss.activations import measure_activations
 from featurestore.loss.attribution import KnownCause, group_causes, list_causes
 from featurestore.loss.windows import measure_windows
 from featurestore.microseconds import from_micros
+from featurestore.records.causes import Cause, Crowd
 from featurestore.records.hourly_loss import HOUR, HOURLY_LOSS, RETENTION, REVISED_PERIOD, floor_hour
+from featurestore.records.impact import IMPACT
 from featurestore.registry import models, slices
 from featurestore.registry.models import Model
 from featurestore.registry.slices import Slice
@@ -30,26 +33,48 @@ from featurestore.training.window_slices import load_slices, read_claims
 from featurestore.windows.pooling.slices import SliceEstimates
 from pipeline.records import Period
 from pipeline.schemas import WINDOWS
+from pipeline.workload_names import REGION_PREFIX
 
 _FOUND_PAIRS: Final = """
 SELECT * FROM pairs LEFT JOIN (SELECT * EXCLUDE (signal) FROM window_pairs) USING (model, cluster, victim, aggressor)
 WHERE cluster = ? AND model = ? AND verdict = 'found' AND node_type = '' ORDER BY victim, aggressor
 """
 
-_RUNS: Final = """
+#: The functions that neighbours clearly slow down, and on nodes that get full, all that were fitted.
+_CROWDED: Final = f"""
+SELECT function, origin FROM fits, (VALUES ('{Crowd.NEIGHBOURS}'), ('{Crowd.FULL_NODES}')) AS crowds (origin)
+WHERE cluster = $cluster AND model = $model AND NOT starts_with(function, '{REGION_PREFIX}')
+    AND if(origin = '{Crowd.NEIGHBOURS}', sensitivity_low >= {IMPACT.info / 5}, $gets_full AND reason = '')
+ORDER BY ALL
+"""
+
+_RUNS: Final = f"""
 WITH activations AS (
     SELECT function AS workload, node, epoch("start") AS "start", epoch("end") AS "end", 1.0::DOUBLE AS level,
-        latency_ms / 1000 AS latency_s
+        latency_ms / 1000 AS latency_s, true AS is_activation
     FROM activation_usage
-    WHERE cluster = $cluster AND "start" >= $since AND "start" < $until AND function IN $names
-        AND node IS NOT NULL AND "end" IS NOT NULL
+    WHERE cluster = $cluster AND "start" >= $since AND "start" < $until AND node IS NOT NULL AND "end" IS NOT NULL
+), factors AS (
+    SELECT function AS workload, sensitivity, pressure FROM fits WHERE cluster = $cluster AND model = $model
+), node_types AS (
+    SELECT node, arg_max(node_type, activations) AS node_type FROM latencies
+    WHERE cluster = $cluster AND model = $model GROUP BY node
+), runs AS (
+    FROM activations UNION ALL
+    SELECT workload, node, epoch("time"), epoch("time") + seconds,
+        coalesce(w.cpu_cores / greatest(p.cpu_cores, max(w.cpu_cores) OVER (PARTITION BY workload) / 2, 1e-3), 1),
+        NULL, false
+    FROM windows AS w LEFT JOIN (FROM workload_profiles WHERE model = $model) AS p USING (cluster, workload)
+    WHERE cluster = $cluster AND "time" >= $since AND "time" < $until
+        AND (workload IN $names OR workload IN (SELECT workload FROM factors WHERE pressure > 0))
+        AND workload NOT IN (SELECT workload FROM activations)
 )
-FROM activations UNION ALL
-SELECT workload, node, epoch("time"), epoch("time") + seconds,
-    coalesce(w.cpu_cores / greatest(p.cpu_cores, max(w.cpu_cores) OVER (PARTITION BY workload) / 2, 1e-3), 1), NULL
-FROM windows AS w LEFT JOIN (FROM workload_profiles WHERE model = $model) AS p USING (cluster, workload)
-WHERE cluster = $cluster AND "time" >= $since AND "time" < $until AND workload IN $names
-    AND workload NOT IN (SELECT workload FROM activations)
+SELECT runs.*, coalesce(node_type, '') AS node_type, coalesce(sensitivity, 0) AS sensitivity,
+    if(starts_with(workload, '{REGION_PREFIX}'), 0, coalesce(pressure, 1)) AS pressure,
+    baseline_ms / 1000 AS baseline_s
+FROM runs LEFT JOIN factors USING (workload) LEFT JOIN node_types USING (node) LEFT JOIN (
+    SELECT function AS workload, node_type, baseline_ms FROM baselines WHERE cluster = $cluster AND model = $model
+) USING (workload, node_type)
 """
 
 
@@ -60,6 +85,9 @@ def update_loss(store: Store, model: Model) -> None:
     pairs = store.read(lambda con: query_arrow(con, _FOUND_PAIRS, [cluster, model.model]))
     workloads = store.read(lambda con: models.read_table(con, model, "workload_assessments"))
     causes = list_causes(to_frame(pairs), to_frame(workloads))
+    values = {"cluster": cluster, "model": model.model, "gets_full": bool(model.metrics.get("capacity"))}
+    for victim, origin in store.read(lambda con: con.execute(_CROWDED, values).fetchall()):
+        causes.append(KnownCause(Cause.CROWDING, victim, signal="", origin=origin))
     query = "SELECT fingerprint, causes FROM measured_slices WHERE cluster = ?"
     measured = dict(store.read(lambda con: con.execute(query, [cluster]).fetchall()))
 
@@ -89,7 +117,7 @@ def update_loss(store: Store, model: Model) -> None:
 
 
 def _identify(causes: Sequence[KnownCause]) -> str:
-    return " ".join(f"{cause.aggressor}:{cause.signal}:{cause.resource}" for cause in causes)
+    return " ".join(f"{cause.aggressor or cause.origin}:{cause.signal}:{cause.resource}" for cause in causes)
 
 
 def _measure_windows(
@@ -132,10 +160,17 @@ def _measure_activations(
         return None
     if not causes:
         return HOURLY_LOSS.empty_table()
-    names = list({name for cause in causes for name in (cause.victim, cause.aggressor)})
+    names = list({cause.aggressor for cause in causes})
     values = {"cluster": model.cluster, "model": model.model, "since": period.since, "until": period.until}
     runs = store.read(lambda con: query_arrow(con, _RUNS, {**values, "names": names}))
-    return measure_activations(runs.to_pandas(strings_to_categorical=True), causes) if len(runs) else None
+    if not len(runs):
+        return None
+    rows = runs.to_pandas(strings_to_categorical=True)
+    capacity = model.metrics.get("capacity") or {"": math.inf}
+    demand = rows["workload"].map(model.metrics.get("demand", {})).astype(float).fillna(1.0)
+    size = rows["node_type"].map(capacity).astype(float).fillna(capacity[""])
+    is_load = rows["is_activation"] & ~rows["workload"].str.startswith(REGION_PREFIX)
+    return measure_activations(rows.assign(node_share=is_load * demand / size), causes)
 
 
 def _save(

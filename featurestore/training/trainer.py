@@ -158,7 +158,11 @@ class Trainer:
 def _add_interference_profiles(result: TrainingResult) -> TrainingResult:
     tables = result.tables
     profiles, skill = build_interference_profiles(
-        tables["pairs"], result.details["window_pairs"], tables["functions"]
+        tables["pairs"],
+        result.details["window_pairs"],
+        tables["functions"],
+        result.details["fits"],
+        may_be_full=result.metrics.get("may_be_full", False),
     )
     details = {**result.details, "interference_profiles": profiles}
     return replace(result, details=details, metrics={**result.metrics, "classifier": skill})

@@ -243,7 +243,8 @@ def _read_cluster(
 ) -> tuple[Cluster | None, str]:
     """Return the cluster's objects if anything needs them, or a note on why they could not be read."""
     victims = {subject.victim for subject in acceptance.list_acceptable(findings)}
-    if not (victims.difference(options.functions) or findings.other_causes or has_risks):
+    has_other_cause = not all(map(function_remedy.is_crowd, findings.other_causes))
+    if not (victims.difference(options.functions) or has_other_cause or has_risks):
         return None, ""
     try:
         state = options.read_state()
@@ -342,11 +343,12 @@ def _plan_services(
     if is_reported := options.is_reported:
         unreported = judge_evidence(evidence, lambda workload: not is_reported(workload))
     of_services = [finding for finding in findings.supported if not _is_for_webhook(finding, options)]
+    other_causes = [each for each in findings.other_causes if not function_remedy.is_crowd(each)]
     load = None
     if evidence.period and any(finding.needs_action for finding in findings.all_causes):
         load = read_cluster_load(history.windows, evidence.period, _read_load_curves(evidence))
     planned = add_plan(
-        replace(findings, findings=of_services),
+        replace(findings, findings=of_services, other_causes=other_causes),
         cluster,
         unreported,
         history.memory_peaks,
@@ -356,14 +358,15 @@ def _plan_services(
         charts=options.charts,
         chosen_fixes=memory.chosen_fixes if options.for_teams else (),
     )
-    return replace(planned, findings=findings.findings)
+    return planned.with_causes(findings.all_causes)
 
 
 def _plan_functions(findings: Findings, options: AssessmentOptions) -> Findings:
     unresolved = [each for each in findings.findings if each.needs_action and _is_for_webhook(each, options)]
-    if not unresolved:
+    crowds = [each for each in findings.other_causes if function_remedy.is_crowd(each) and each.needs_action]
+    if not (unresolved or crowds):
         return findings
-    actions = function_remedy.propose(unresolved, options.mode, options.measure_reach(unresolved))
+    actions = function_remedy.propose(unresolved, options.mode, options.measure_reach(unresolved), crowds)
     return replace(findings, plan=insert_steps(findings, actions))
 
 

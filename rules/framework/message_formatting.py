@@ -35,7 +35,7 @@ def describe_evidence(evidence: PairSlowdown, *, per_pod: bool = False) -> str:
         return summarize_evidence(evidence)
     unit = "busy pod" if per_pod else "concurrent activation"
     node_types = f"node type {evidence.node_type}" if evidence.node_type else "all node types"
-    source = "predicted from similar functions" if evidence.status == PairStatus.PREDICTED else "observed"
+    source = "predicted from other pairs" if evidence.status == PairStatus.PREDICTED else "observed"
     if evidence.signal in PRESSURES:
         source += " in pressure only, which is weaker evidence than latency"
     slowdown, low, high = (f"{100 * value:+.0f} %" for value in (evidence.slowdown, evidence.low, evidence.high))

@@ -4,13 +4,15 @@ import shlex
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, TypeGuard
 
 from msgspec.structs import replace
 
 from diagnosis.findings.ranking import omit_kinds
+from diagnosis.problems.titles import describe_capacity
+from featurestore.records.causes import Crowd
 from featurestore.records.finding_parts import Action, ActionKind, Change, Edit, PodStarts
-from featurestore.records.findings import NoisyNeighbour
+from featurestore.records.findings import MANY_NEIGHBOURS, Crowding, Finding, NoisyNeighbour
 from pipeline.formats import format_duration, format_share
 from rules.remedies.actions import identify_action
 from rules.remedies.state import join_names, list_victims
@@ -52,10 +54,16 @@ class WebhookReach:
     obstacles: Mapping[tuple[str, str], str] = field(default_factory=dict)
 
 
+def is_crowd(finding: Finding) -> TypeGuard[Crowding]:
+    """Return whether a function lost time to many neighbours together, or to full nodes."""
+    return isinstance(finding, Crowding) and bool(finding.source)
+
+
 def propose(
     findings: Sequence[NoisyNeighbour],
     mode: Mode | None,
     reach: WebhookReach | None = None,
+    crowds: Sequence[Crowding] = (),
 ) -> list[Action]:
     """Say what the webhook will do, or how to enable it, and how to bring prewarmed functions within its reach.
 
@@ -63,6 +71,7 @@ def propose(
         findings: The findings whose victim is a function, the most costly first.
         mode: The webhook's mode for their pods, or None if it serves another cluster.
         reach: Without it, no gain is predicted.
+        crowds: The findings for which `is_crowd` holds.
     """
     reach = reach or WebhookReach()
     avoidable = []
@@ -72,8 +81,29 @@ def propose(
             by_aggressor[finding.aggressor].append(finding)
         else:
             avoidable.append(finding)
-    actions = _add_reach(_use_webhook(avoidable, mode), avoidable, reach) if avoidable else []
+    helped: list[NoisyNeighbour | Crowding] = [
+        *avoidable,
+        *(each for each in crowds if each.source == Crowd.NEIGHBOURS),
+    ]
+    actions = _add_reach(_use_webhook(helped, mode), avoidable, reach) if helped else []
+    if on_full_nodes := [each for each in crowds if each.source == Crowd.FULL_NODES]:
+        actions.append(_add_capacity(on_full_nodes))
     return actions + [_describe_obstacle(group, reach) for group in by_aggressor.values()]
+
+
+def _add_capacity(findings: Sequence[Crowding]) -> Action:
+    full_at = findings[0].full_at
+    return Action(
+        id=identify_action(ActionKind.ADD_NODES, "functions"),
+        kind=ActionKind.ADD_NODES,
+        title="Add a node for functions, or spread their bursts over a longer time.",
+        reason=(
+            f"A node is full at {describe_capacity(full_at) if full_at else 'busy times'}, and all its runs then take"
+            " longer. No single neighbour is to blame."
+        ),
+        victims=list_victims(findings),
+        finding_ids=[finding.id for finding in findings],
+    )
 
 
 def _describe_obstacle(findings: Sequence[NoisyNeighbour], reach: WebhookReach) -> Action:
@@ -91,7 +121,7 @@ def _describe_obstacle(findings: Sequence[NoisyNeighbour], reach: WebhookReach) 
     )
 
 
-def _use_webhook(findings: Sequence[NoisyNeighbour], mode: Mode | None) -> Action:
+def _use_webhook(findings: Sequence[NoisyNeighbour | Crowding], mode: Mode | None) -> Action:
     effect = _describe_effect(findings)
     action = Action(
         id=identify_action(ActionKind.USE_WEBHOOK, ""),
@@ -102,7 +132,7 @@ def _use_webhook(findings: Sequence[NoisyNeighbour], mode: Mode | None) -> Actio
             " is stale. Running pods are not moved. colocate decisions shows what it did."
         ),
         victims=list_victims(findings),
-        findings=[finding.rank for finding in findings],
+        findings=[finding.rank for finding in findings if isinstance(finding, NoisyNeighbour)],
         finding_ids=[finding.subject.id for finding in findings],
         notes=[BEST_NODE_NOTE],
     )
@@ -195,11 +225,13 @@ def _resize(function: str, starts: PodStarts, avoidable: Sequence[NoisyNeighbour
     )
 
 
-def _describe_effect(findings: Sequence[NoisyNeighbour]) -> str:
+def _describe_effect(findings: Sequence[Finding]) -> str:
     victims = join_names(list_victims(findings))
-    if all(finding.victim == finding.aggressor for finding in findings):
+    if any(finding.problem_subject == MANY_NEIGHBOURS for finding in findings):
+        return f"place the new pods of {victims} where their neighbours slow them down least"
+    if all(finding.victim == finding.subject.aggressor for finding in findings):
         return f"spread the new pods of {victims} over the nodes"
-    aggressors = join_names(finding.aggressor for finding in findings)
+    aggressors = join_names(finding.subject.aggressor for finding in findings)
     if len(list_victims(findings)) > 1:
         return f"keep the new pods of {victims} away from their culprits ({aggressors})"
     return f"keep the new pods of {victims} away from {aggressors}"

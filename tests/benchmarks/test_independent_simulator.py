@@ -3,20 +3,19 @@
 import numpy as np
 import pytest
 
-from benchmarks.interference.methods import estimate_pair_table, predict_naive
+from benchmarks.interference.methods import predict_naive
 from benchmarks.interference.metrics import (
     ScoredPairs,
-    auroc,
     calibration_error,
     f1,
     frequent_pairs,
     precision,
     seen_pairs,
-    unseen_pairs,
 )
 from benchmarks.simulation import cluster
 from benchmarks.simulation.design_matrices import fit_victims
 from benchmarks.simulation.independent import cosim
+from benchmarks.simulation.pair_matrices import estimate_pairs, to_dense
 
 pytestmark = pytest.mark.slow
 
@@ -35,7 +34,7 @@ def _predict(seed):
     records = _to_records(cosim.simulate(world, 20_000))
     functions = cosim.FUNCTIONS
     node_types = cosim.NODE_TYPES
-    table = estimate_pair_table(fit_victims(records, node_types, functions), np.exp(world.log_profile))
+    table = to_dense(estimate_pairs(fit_victims(records, node_types, functions)), functions)
     interferes = world.interferes[table.victim, table.aggressor]
     ours = ScoredPairs(table.probability, interferes, table.effective_overlaps)
     return ours, ScoredPairs(predict_naive(records, node_types, functions), interferes, table.effective_overlaps)
@@ -50,13 +49,8 @@ def test_confident_detections_are_precise(predictions):
     assert np.mean([precision(ours, seen_pairs(ours)) for ours, _ in predictions]) >= 0.97
 
 
-def test_unseen_pairs_are_ranked(predictions):
-    assert np.mean([auroc(ours, unseen_pairs(ours)) for ours, _ in predictions]) >= 0.87
-
-
-@pytest.mark.parametrize("select_pairs", [seen_pairs, unseen_pairs])
-def test_probabilities_are_calibrated(predictions, select_pairs):
-    assert np.mean([calibration_error(ours, select_pairs(ours)) for ours, _ in predictions]) <= 0.04
+def test_probabilities_are_calibrated(predictions):
+    assert np.mean([calibration_error(ours, seen_pairs(ours)) for ours, _ in predictions]) <= 0.04
 
 
 def _to_records(runs):

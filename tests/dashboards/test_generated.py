@@ -30,8 +30,8 @@ REQUIRED_METRICS = {
                      "region_last_consistent_state_timestamp_seconds", "region_last_reset_timestamp_seconds",
                      "region_last_completed_drain_seq_id", "region_last_completed_reset_seq_id", "region_state",
                      "region_n_current_reset_attempts"},
-    "health": {"source_last_success_timestamp_seconds", "source_errors_total", "job_runs_total", "model_found_ratio",
-               "model_stated_probability_ratio", "webhook_duration_seconds_bucket", "webhook_errors_total",
+    "health": {"source_last_success_timestamp_seconds", "source_errors_total", "job_runs_total",
+               "webhook_duration_seconds_bucket", "webhook_errors_total",
                "webhook_rejected_total"},
 }  # fmt: skip
 

@@ -44,11 +44,7 @@ def attribution_metrics(snapshot: Snapshot) -> Iterator[Metric]:
 
 
 def training_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
-    """Yield gauges for the quality of the model.
-
-    They show how far recent durations drift from the predictions, and how well the
-    probabilities of interference are calibrated.
-    """
+    """Yield gauges for how far recent durations drift from the predictions of the model."""
     drift = GaugeMetricFamily(
         "colocation_function_drift",
         "Mean residual of recent activations, in standard deviations of the daily mean (largest values only)",
@@ -59,27 +55,6 @@ def training_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
         for function, value in drifting[:limit]:
             drift.add_metric((cluster, function), value)
     yield drift
-    yield from _calibration_metrics(snapshot)
-
-
-def _calibration_metrics(snapshot: Snapshot) -> Iterator[Metric]:
-    """Yield predicted probabilities and observed frequencies of interference, in bins of width 0.1."""
-    labels = ("cluster", "status", "bin")
-    predicted = GaugeMetricFamily(
-        "colocation_model_stated_probability_ratio",
-        "Mean predicted probability of interference for the pairs in the bin",
-        labels=labels,
-    )
-    observed = GaugeMetricFamily(
-        "colocation_model_found_ratio",
-        "Fraction of the pairs in the bin that interfere in the other half of the data",
-        labels=labels,
-    )
-    for cluster, report in snapshot.learning.items():
-        for family, name in ((predicted, "stated"), (observed, "found")):
-            for key, value in report.get(name, {}).items():
-                family.add_metric((cluster, *key.split("/")), value)
-    yield from (predicted, observed)
 
 
 def version_metrics(snapshot: Snapshot) -> Iterator[Metric]:

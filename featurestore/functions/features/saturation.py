@@ -48,6 +48,9 @@ _MIN_RESPONSE_SE = 5.0
 _RESPONSE_FLOOR = 0.3
 #: A refined fit with this response is used. Strong interference between most pairs can mimic a weaker one.
 MIN_RESPONSE = 0.9
+#: If nodes are full only in sudden bursts, a high capacity with a high response fits too. Beyond this response, the
+#: capacity follows from the slowdown instead: 40 runs that each take 10 times as long mean a capacity of 4.
+_MAX_RESPONSE = 1.5
 #: From this response on, the nodes may be full although the fit cannot be used.
 MIN_DOUBTFUL_RESPONSE = 0.6
 #: Prior standard deviations of a slowdown, and of the log of a demand or capacity.
@@ -160,7 +163,10 @@ def fit_capacity(executions: Executions, n_functions: int, n_types: int) -> Node
         if information > 0 and score > best_score * np.sqrt(information):
             best = replace(candidate, response=1.0, dilution=_DILUTION_MEAN)
             best_score = score / np.sqrt(information)
-    return None if best is None else _refine(best, sample, victims)
+    if best is None:
+        return None
+    fit = _refine(best, sample, victims)
+    return _match_throughput(best, sample, victims) if fit.response > _MAX_RESPONSE else fit
 
 
 def _measure(sample: Executions, fit: NodeCapacity) -> Floats:
@@ -337,6 +343,18 @@ def _refine(fit: NodeCapacity, sample: Executions, victims: list[_Victim]) -> No
             dilution=fit.dilution + step[1],
         )
     return replace(fit, dilution=float(np.clip(fit.dilution, 0.0, 1.0)))
+
+
+def _match_throughput(fit: NodeCapacity, sample: Executions, victims: list[_Victim]) -> NodeCapacity:
+    """Scale the capacity so that it explains the whole slowdown of the median activation on a full node."""
+    log_factor = _measure(sample, fit)[:, 0]
+    errors = [np.zeros(1)]
+    for victim in victims:
+        predicted = log_factor[victim.rows]
+        if not predicted.all():
+            actual = victim.log_duration - np.median(victim.log_duration[predicted == 0])
+            errors.append((predicted - actual)[predicted > 0])
+    return replace(fit, capacity=fit.capacity * np.exp(np.median(np.concatenate(errors))))
 
 
 def _differentiate(sample: Executions, fit: NodeCapacity, log_factor: Floats) -> sparse.csr_array:

@@ -2,62 +2,43 @@
 
 Each pair's slowdown is tested against a minimum size, with false discovery control. A placebo test checks whether
 activity anywhere in the cluster has an effect too, which would indicate a shared cause. Empirical Bayes then gives
-each pair a probability of interference and a shrunken slowdown. Pairs with too little data are predicted from others.
+each pair a probability of interference. The slowdown of a pair that interferes, or that has too little data, is the
+product of its `factors`, adjusted by its own runs.
+
+The product does not enter the probability of an observed pair. A bias that all of a victim's estimates share looks
+like sensitivity, and would make pairs `found` without evidence of their own.
 """
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, fields, replace
-from typing import Any
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 
 import numpy as np
 from scipy import special
 
 from featurestore.array_types import Floats, Ints, Mask
-from featurestore.functions.pairs.calibration import Calibration, calibrate, clipped_logit
-from featurestore.functions.pairs.mixture import Mixture, benjamini_hochberg, summarize_posterior
-from featurestore.functions.pairs.posterior import (
-    PairEstimates,
-    Posterior,
-    calibrate_split_half,
-    compute_evidence,
-    fit_posterior,
-    predicted_probabilities,
-    prior_probabilities,
+from featurestore.functions.pairs.factors import Factors
+from featurestore.functions.pairs.mixture import (
+    benjamini_hochberg,
+    summarize_posterior,
+    summarize_prediction,
 )
-from featurestore.functions.pairs.size_prediction import fit_size_model
-from featurestore.functions.pairs.unseen_pair_prediction import predict_pairs
+from featurestore.functions.pairs.posterior import PairEstimates, collect_estimates, fit_posterior
 from featurestore.functions.types import (
     NO_RELATED_PAIRS,
     EstimatorOptions,
-    PairPredictions,
     RelatedPairs,
     SparseFit,
-    VictimFit,
     is_implausible_speedup,
 )
 from featurestore.records.verdicts import THRESHOLDS, PairStatus, Reason, Verdict
 from featurestore.verdict_rules import PairChecks, decide
 
-#: Evidence and predictions improve each other. Up to this many functions, the predictions get a second round, with
-#: the trees. Among more, that round would take most of the time of an update.
-_MAX_FUNCTIONS_FOR_SECOND_ROUND = 100
-
-#: Added to the log odds of pairs with too little data. Weak effects look harmless in the evidence, so the estimated
-#: share of interfering pairs is too low. The value was tuned on simulated clusters.
-_UNSEEN_LOG_ODDS_BIAS = 0.2
-
-#: The prediction from other pairs must not accuse a pair against its own data. With this prior, a probability of 0.9
-#: needs a Bayes factor of 3, the least that counts as positive evidence.
-#: See Kass and Raftery, J. Am. Statist. Assoc. 90 (1995) 773.
-_MAX_OBSERVED_PRIOR = 0.75
-
-_PRIOR_GRID = np.linspace(0.0, 1.0, 2001)
+#: Other pairs must not accuse a pair against its own data. With this prior, a probability of 0.9 needs a Bayes factor
+#: of 3, the least that counts as positive evidence. See Kass and Raftery, J. Am. Statist. Assoc. 90 (1995) 773.
+_MAX_PRIOR = 0.75
 
 #: A caller's slowdown is attributed to its callee if it is below this fraction of the callee's.
 _MAX_PASSED_ON = 0.8
-
-#: `size_prediction` is considered only if at least this share of the measured pairs is expected to interfere.
-_MIN_DENSE_SHARE = 0.3
 
 #: Wrongly inferred nodes make slowdowns too low, and more data does not reveal that. Upper bounds therefore grow by
 #: this multiple of the root of `VictimFit.node_doubt`.
@@ -75,7 +56,7 @@ _TAIL_CAUTION = (8.0, 20.0)
 class PairTable:
     """The estimated slowdowns, with one row per pair.
 
-    Only pairs that ran together or have a prediction are listed. All other pairs are unknown.
+    Only pairs that ran together are listed.
 
     Attributes:
         victim: Function code of the victim.
@@ -118,88 +99,37 @@ class PairTable:
         return [reason.status for reason in self.reason]
 
 
-def fit_pair_prior(
-    fits: Sequence[VictimFit | SparseFit], profiles: Floats | None = None, options: EstimatorOptions | None = None
-) -> PairPredictions | None:
-    """Predict each pair's probability from resource profiles and the other pairs.
-
-    The probabilities are calibrated and out-of-fold, so they can serve as priors. The result is None if too few pairs
-    have data.
-    """
-    prior: PairPredictions | None = None
-    for trees in (False, True) if len(fits) <= _MAX_FUNCTIONS_FOR_SECOND_ROUND else (False,):
-        evidence, share = compute_evidence(fits, options, prior)
-        prior = predict_pairs(evidence, profiles, share, trees=trees)
-        if prior is None:
-            return None
-        calibration = calibrate(prior.lookup(evidence.victim, evidence.aggressor), evidence.log_odds)
-        prior = replace(prior, probability=calibration.apply(prior.probability))
-    return prior
-
-
-def measure_calibration(
-    fits: Sequence[VictimFit | SparseFit],
-    options: EstimatorOptions,
-    prior: PairPredictions | None,
-    cached: Posterior | None = None,
-) -> Mapping[str, Any]:
-    """Return the calibration of the observed and of the predicted pairs as JSON values, each if it is measurable."""
-    posterior = fit_posterior(fits, options, prior, cached)
-    observed = calibrate_split_half(fits, options, prior, posterior)
-    by_status = {} if observed is None else {PairStatus.OBSERVED.value: observed.to_document()}
-    if prior is not None:
-        evidence, _ = compute_evidence(fits, options, prior, posterior)
-        predicted = calibrate(prior.lookup(evidence.victim, evidence.aggressor), evidence.log_odds)
-        by_status[PairStatus.PREDICTED.value] = predicted.to_document()
-    return by_status
-
-
 def classify_pairs(
-    fits: Sequence[VictimFit | SparseFit],
-    options: EstimatorOptions | None = None,
-    prior: PairPredictions | None = None,
-    calibration: Calibration | None = None,
-    cached: Posterior | None = None,
+    fits: Sequence[SparseFit],
+    factors: Factors,
+    options: EstimatorOptions,
     related: RelatedPairs = NO_RELATED_PAIRS,
     may_be_full: bool = False,
 ) -> PairTable:
-    """Compute the slowdown, probability and verdict of each pair that ran together or has a prediction.
+    """Compute the slowdown, probability and verdict of each pair that ran together.
 
     Args:
         fits: One fit per victim.
+        factors: The result of `fit_factors` for these fits.
         options: Hyperparameters. A pair with fewer than `min_overlaps` overlaps is predicted or unknown.
-        prior: The result of `fit_pair_prior`.
-        calibration: Correction for the probabilities of observed pairs.
-        cached: An earlier result of `fit_posterior` for the same options and prior.
         related: The functions that belong to one workflow. See `exclude_aggressors` for their fits.
         may_be_full: Whether the fits may include the effect of full nodes.
     """
-    options = options or EstimatorOptions()
-    posterior = fit_posterior(fits, options, prior, cached)
-    pairs = posterior.pairs
-    mixture = posterior.mixture
-    estimate = posterior.estimate
-    error = posterior.error
-    if prior is not None:
-        pairs, rows = _add_predicted_pairs(pairs, prior)
-        estimate, error = np.full((2, len(pairs.victim)), np.nan)
-        estimate[rows] = posterior.estimate
-        error[rows] = posterior.error
+    pairs = collect_estimates(fits)
     has_enough_data = pairs.overlaps >= options.min_overlaps
-
-    # The calibration is applied to the prior, so that the probability and the interval stay consistent.
-    pair_prior = mixture.rescale_prior(prior_probabilities(pairs, prior))
-    if calibration is not None and (calibration.intercept, calibration.slope) != (0.0, 1.0):
-        rows = np.flatnonzero(has_enough_data)
-        uncalibrated, *_ = summarize_posterior(
-            mixture, estimate[rows], error[rows], pair_prior[rows], options.interval
-        )
-        shift = special.logit(calibration.apply(uncalibrated)) - clipped_logit(uncalibrated)
-        pair_prior[rows] = special.expit(clipped_logit(pair_prior[rows]) + shift)
-    unseen_prior = special.expit(special.logit(pair_prior) + _UNSEEN_LOG_ODDS_BIAS)
-    pair_prior = np.where(has_enough_data, np.minimum(pair_prior, _MAX_OBSERVED_PRIOR), unseen_prior)
-    tail, cautious_tail = _weigh_tail_effects(posterior.corrected_fits, pairs)
-    summary = _summarize_pairs(mixture, estimate, error, pair_prior, options.interval, tail[:, :3])
+    expected = factors.sensitivity.mean[pairs.victim] * factors.pressure.mean[pairs.aggressor]
+    has_prediction = np.isfinite(expected) & (pairs.victim != pairs.aggressor)
+    posterior = fit_posterior(fits, pairs, options)
+    mixture = posterior.mixture
+    estimate = np.where(has_enough_data, posterior.estimate, np.nan)
+    error = posterior.error
+    pair_prior = np.full(len(expected), min(mixture.share, _MAX_PRIOR))
+    tail, cautious_tail = _weigh_tail_effects(fits, pairs)
+    summary = np.full((4, len(expected)), np.nan)
+    rows = np.flatnonzero(np.isfinite(estimate))
+    summary[:, rows] = summarize_posterior(
+        mixture, estimate[rows], error[rows], pair_prior[rows], options.interval, tail[rows, :3]
+    )
     # The error scale is fitted mostly to harmless pairs, whose errors are smaller than those of interfering ones.
     rows = np.flatnonzero(np.isfinite(estimate) & (np.maximum(summary[0], cautious_tail[:, 0]) > 0.01))
     unscaled = replace(mixture, error_scale=max(mixture.error_scale, 1.0))
@@ -208,9 +138,15 @@ def classify_pairs(
     )
     summary[2, rows] = np.minimum(summary[2, rows], cautious[2])
     summary[3, rows] = np.maximum(summary[3, rows], cautious[3])
-    if prior is not None:
-        _predict_unmeasured(summary, pairs, estimate, mixture, pair_prior, options)
+    is_observed = has_enough_data & np.isfinite(pairs.estimate)
+    is_predicted = has_prediction & ~is_observed
+    summary[:, is_predicted] = _predict_from_factors(factors, pairs, is_predicted, expected, options)
     probability, slowdown, low, high = summary
+    # The mixture shrinks all pairs towards one size. Once a pair interferes, its factors are the better prior.
+    is_sized = has_prediction & is_observed & (probability >= THRESHOLDS.likely) & (tail[:, 0] <= 0.5)
+    _, slowdown[is_sized], own_low, own_high = _predict_from_factors(factors, pairs, is_sized, expected, options)
+    low[is_sized] = np.minimum(low[is_sized], own_low)
+    high[is_sized] = np.maximum(high[is_sized], own_high)
     doubt = {fit.victim: fit.node_doubt for fit in fits if fit.node_doubt}
     if doubt:
         high *= 1.0 + _DOUBT_WIDENING * np.sqrt([doubt.get(victim, 0.0) for victim in pairs.victim.tolist()])
@@ -223,10 +159,10 @@ def classify_pairs(
     placebo_z = pairs.placebo / np.where(pairs.placebo_se > 0, pairs.placebo_se, np.nan)
     has_placebo_effect = benjamini_hochberg(special.ndtr(-placebo_z), options.placebo_level)
 
-    is_observed = has_enough_data & np.isfinite(pairs.estimate)
     has_local_effect = discovered | (probability >= THRESHOLDS.likely)
     is_victim_fitted = np.isin(pairs.victim, [fit.victim for fit in fits if not fit.reason])
-    is_left_out = has_enough_data & _find_left_out(fits, pairs, options)
+    is_crowded = np.isin(pairs.victim, [fit.victim for fit in fits if len(fit.columns) >= options.max_columns])
+    is_left_out = has_enough_data & is_crowded & ~pairs.has_column
     is_linked = np.isin(_pair_keys(pairs.victim, pairs.aggressor), [_pair_keys(*pair) for pair in related.linked])
     checks = PairChecks(
         probability=probability,
@@ -235,7 +171,7 @@ def classify_pairs(
         is_inseparable=has_enough_data & is_victim_fitted & ~is_observed & ~is_left_out,
         is_implausible_speedup=has_enough_data & is_implausible_speedup(pairs.estimate, pairs.error),
         has_few_overlaps=~is_observed & ~is_left_out,
-        has_prediction=np.isfinite(predicted_probabilities(pairs, prior)),
+        has_prediction=has_prediction,
         may_be_full=np.bool_(may_be_full),
         is_left_out=is_left_out,
     )
@@ -261,29 +197,27 @@ def classify_pairs(
     )
 
 
-def _summarize_pairs(
-    mixture: Mixture, estimate: Floats, error: Floats, prior: Floats, interval: float, tail: Floats
+def _predict_from_factors(
+    factors: Factors, pairs: PairEstimates, selected: Mask, product: Floats, options: EstimatorOptions
 ) -> Floats:
-    """Apply `summarize_posterior`. Most pairs have only a prior, so their results are interpolated in a table."""
-    no_data = np.full(len(_PRIOR_GRID), np.nan)
-    table = summarize_posterior(mixture, no_data, no_data, _PRIOR_GRID, interval)
-    summary = np.array([np.interp(prior, _PRIOR_GRID, values) for values in table])
-    rows = np.flatnonzero(np.isfinite(estimate) | (tail[:, 0] > 0))
-    summary[:, rows] = summarize_posterior(mixture, estimate[rows], error[rows], prior[rows], interval, tail[rows])
-    return summary
+    """Return the `summarize_prediction` of the selected pairs. One without a column has only the `product`."""
+    summary = np.full((4, len(product)), np.nan)
+    summary[1] = product
+    columns = selected[pairs.has_column]
+    summary[:, selected & pairs.has_column] = summarize_prediction(
+        factors.expected[columns],
+        factors.log_sd[columns],
+        factors.estimate[columns],
+        factors.error[columns],
+        options.min_effect,
+        options.interval,
+    )
+    return summary[:, selected]
 
 
 def _pair_keys(victim: Ints | int, aggressor: Ints | int) -> Ints:
     """Return integers that sort like the (victim, aggressor) pairs."""
     return np.asarray(victim, np.int64) << 32 | aggressor
-
-
-def _find_left_out(fits: Sequence[VictimFit | SparseFit], pairs: PairEstimates, options: EstimatorOptions) -> Mask:
-    """Return a mask of the pairs that have no column because their victim has too many."""
-    crowded = [fit for fit in fits if len(fit.columns) >= options.max_columns]
-    included = [key for fit in crowded for key in _pair_keys(fit.victim, fit.columns)]
-    is_crowded = np.isin(pairs.victim, [fit.victim for fit in crowded])
-    return is_crowded & ~np.isin(_pair_keys(pairs.victim, pairs.aggressor), included)
 
 
 def _find_related(pairs: PairEstimates, related: RelatedPairs, probability: Floats, slowdown: Floats) -> Mask:
@@ -328,48 +262,3 @@ def _weigh_tail_effects(fits: Sequence[SparseFit], pairs: PairEstimates) -> tupl
     odds = np.interp(share, _TAIL_CAUTION_SHARES, _TAIL_CAUTION) * tail[:, 0]
     cautious[:, 0] = odds / (odds + 1.0 - tail[:, 0])
     return tail, cautious
-
-
-def _predict_unmeasured(
-    summary: Floats,
-    pairs: PairEstimates,
-    estimate: Floats,
-    mixture: Mixture,
-    pair_prior: Floats,
-    options: EstimatorOptions,
-) -> None:
-    """Improve, in place, the `summarize_posterior` results of the pairs that have no estimate of their own."""
-    unmeasured = np.flatnonzero(~np.isfinite(estimate))
-    rows = np.flatnonzero(np.isfinite(pairs.estimate) & (pairs.overlaps >= options.min_overlaps))
-    if not len(unmeasured):
-        return
-    levels = np.linspace(0.0, 1.0, 101)
-    no_data = np.full(101, np.nan)
-    prior_median = np.interp(pair_prior[rows], levels, summarize_posterior(mixture, no_data, no_data, levels, 0.9)[1])
-    n_functions = 1 + int(max(pairs.victim.max(), pairs.aggressor.max()))
-    # The raw estimates are used, because shrinkage would make every prediction too low.
-    measured = (pairs.victim[rows], pairs.aggressor[rows], pairs.estimate[rows], pairs.error[rows])
-    is_dense = summary[0, rows].sum() >= _MIN_DENSE_SHARE * len(rows)
-    if is_dense and (model := fit_size_model(*measured, np.log1p(prior_median), n_functions)) is not None:
-        victim = pairs.victim[unmeasured]
-        aggressor = pairs.aggressor[unmeasured]
-        summary[:, unmeasured] = model.summarize(victim, aggressor, options.min_effect, options.interval)
-
-
-def _add_predicted_pairs(pairs: PairEstimates, prior: PairPredictions) -> tuple[PairEstimates, Ints]:
-    """Add the pairs that have only a prediction, with NaN estimates.
-
-    Return the sorted table and the new positions of the original rows.
-    """
-    victim, aggressor = prior.pairs()
-    estimated_keys = _pair_keys(pairs.victim, pairs.aggressor)
-    predicted_keys = _pair_keys(victim, aggressor)
-    is_new = ~np.isin(predicted_keys, estimated_keys)
-    order = np.argsort(np.concatenate([estimated_keys, predicted_keys[is_new]]), kind="stable")
-    new_rows = {"victim": victim[is_new], "aggressor": aggressor[is_new], "overlaps": 0.0, "activations": 0}
-    columns: dict[str, Any] = {}
-    for field in fields(pairs):
-        values = getattr(pairs, field.name)
-        added = np.broadcast_to(np.asarray(new_rows.get(field.name, np.nan), values.dtype), int(is_new.sum()))
-        columns[field.name] = np.concatenate([values, added])[order]
-    return PairEstimates(**columns), np.argsort(order, kind="stable")[: len(estimated_keys)]

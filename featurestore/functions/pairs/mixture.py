@@ -76,12 +76,6 @@ class Mixture:
     share: float
     error_scale: float
 
-    def rescale_prior(self, probability: Floats) -> Floats:
-        """Shift the log odds of prior probabilities from the base rate `TYPICAL_SHARE` to the fitted `share`."""
-        log_odds = special.logit(np.clip(probability, 1e-4, 1 - 1e-4)) + special.logit(self.share)
-        rescaled: Floats = special.expit(log_odds - special.logit(TYPICAL_SHARE))
-        return rescaled
-
     def prior_masses(self, prior: Floats) -> Floats:
         """Mix the two components by each pair's `prior` probability, shape (n_pairs, n_grid)."""
         return np.asarray(np.column_stack([prior, 1 - prior]) @ np.array([self.interfering, self.null]))
@@ -168,51 +162,22 @@ def marginal_likelihoods(estimate: Floats, error: Floats, masses: Floats) -> Flo
     return marginals
 
 
-def log_likelihood_ratio(mixture: Mixture, estimate: Floats, error: Floats) -> Floats:
-    """Return, per pair of functions, the log likelihood ratio of "one slows down the other" against "it does not"."""
-    components = np.stack([mixture.null, mixture.interfering])
-    null, interfering = np.log(marginal_likelihoods(estimate, error * mixture.error_scale, components).T + 1e-12)
-    ratio: Floats = interfering - null
-    return ratio
-
-
-def class_likelihoods(mixture: Mixture, estimate: Floats, error: Floats, n_classes: int) -> Floats:
-    """Return the likelihood of each pair's estimate under each class of severity, shape (n_pairs, 1 + n_classes).
-
-    The first class is harmless. The others divide the interfering component into equally probable ranges, lowest
-    first. Each row is scaled to a maximum of 1.
-    """
-    quantile = np.cumsum(mixture.interfering) - mixture.interfering / 2
-    class_of_cell = np.minimum((quantile * n_classes).astype(np.int64), n_classes - 1)
-    masses = np.where(class_of_cell == np.arange(n_classes)[:, None], mixture.interfering, 0.0)
-    masses[masses.sum(axis=1) == 0] = mixture.interfering
-    masses = np.vstack([mixture.null, masses / masses.sum(axis=1, keepdims=True)])
-    likelihoods = marginal_likelihoods(estimate, error * mixture.error_scale, masses) + 1e-12
-    scaled: Floats = likelihoods / likelihoods.max(axis=1, keepdims=True)
-    return scaled
-
-
-def fit_mixture(
-    estimate: Floats, error: Floats, min_effect: float, prior: Floats, error_scale: float | None = None
-) -> Mixture:
+def fit_mixture(estimate: Floats, error: Floats, min_effect: float, error_scale: float | None = None) -> Mixture:
     """Fit the mixture to the estimates of all pairs, maximising the penalised marginal likelihood by EM.
 
     Args:
         estimate: Estimates, shape (n_pairs,). Pairs with a NaN estimate or an error of 1 or more are ignored.
         error: Their standard errors.
         min_effect: Smallest slowdown that counts as interference.
-        prior: Each pair's prior probability of interfering, at a base rate of `TYPICAL_SHARE`.
         error_scale: Factor on the standard errors. It is estimated if it is None.
     """
     usable = np.isfinite(estimate) & np.isfinite(error) & (error > 0) & (error < 1.0)
     estimate = estimate[usable]
     error = error[usable]
-    prior = prior[usable]
     null_basis, interfering_basis = basis_masses(min_effect)
     null_counts, interfering_counts = _pseudo_counts()
     null_weights = null_counts / null_counts.sum()
     interfering_weights = interfering_counts / interfering_counts.sum()
-    relative_odds = np.exp(special.logit(np.clip(prior, 1e-4, 1 - 1e-4)) - special.logit(TYPICAL_SHARE))
     share = TYPICAL_SHARE
     scale = error_scale or 1.0
 
@@ -223,31 +188,30 @@ def fit_mixture(
         return current()
     for refit in (False,) if error_scale else (False, True):
         if refit:
-            scale = _estimate_error_scale(current(), estimate, error, prior)
+            scale = _estimate_error_scale(current(), estimate, error)
         marginals = marginal_likelihoods(estimate, error * scale, np.vstack([null_basis, interfering_basis]))
         by_null_basis, by_interfering_basis = np.split(marginals.T.copy(), [len(null_basis)])
         for _ in range(_EM_ITERATIONS):
             # E step.
-            probability = share * relative_odds / (share * relative_odds + 1 - share)
             null = null_weights @ by_null_basis
             interfering = interfering_weights @ by_interfering_basis
-            marginal = np.maximum(probability * interfering + (1 - probability) * null, 1e-300)
+            marginal = np.maximum(share * interfering + (1 - share) * null, 1e-300)
             # M step for the weights, and one Newton step for the log odds of the share.
-            null_weights = null_weights * (by_null_basis @ ((1 - probability) / marginal)) + null_counts
+            null_weights = null_weights * (by_null_basis @ ((1 - share) / marginal)) + null_counts
             null_weights /= null_weights.sum()
-            interfering_weights = interfering_weights * (by_interfering_basis @ (probability / marginal))
+            interfering_weights = interfering_weights * (by_interfering_basis @ (share / marginal))
             interfering_weights += interfering_counts
             interfering_weights /= interfering_weights.sum()
             shift = special.logit(share) - special.logit(TYPICAL_SHARE)
-            gradient = np.sum(probability * (interfering / marginal - 1)) - shift / _SHIFT_SD**2
-            curvature = np.sum(probability * (1 - probability)) + 1 / _SHIFT_SD**2
+            gradient = share * np.sum(interfering / marginal - 1) - shift / _SHIFT_SD**2
+            curvature = len(estimate) * share * (1 - share) + 1 / _SHIFT_SD**2
             share = float(np.clip(special.expit(special.logit(share) + gradient / curvature), 0.002, 0.95))
     return current()
 
 
 def summarize_posterior(
     mixture: Mixture, estimate: Floats, error: Floats, prior: Floats, interval: float, tail: Floats | None = None
-) -> tuple[Floats, Floats, Floats, Floats]:
+) -> Floats:
     """Summarise the posterior distribution of each pair's slowdown.
 
     Args:
@@ -260,28 +224,45 @@ def summarize_posterior(
             standard deviation of the log of what that adds to the mean slowdown, shape (n_pairs, 3).
 
     Returns:
-        The probability of interfering, the median slowdown, and the lower and upper end of the interval.
+        The probability of interfering, the median slowdown, and both ends of the interval, shape (4, n_pairs).
     """
-    levels = np.clip([0.5, (1 - interval) / 2, (1 + interval) / 2], 1e-9, 1 - 1e-9)
-    probability = np.empty(len(estimate))
-    quantiles = np.empty((len(levels), len(estimate)))
+    summary = np.empty((4, len(estimate)))
     for rows in _batches(len(estimate)):
-        masses = grid_likelihood(estimate[rows], error[rows] * mixture.error_scale) * mixture.prior_masses(
-            prior[rows]
-        )
+        masses = grid_likelihood(estimate[rows], error[rows] * mixture.error_scale)
+        masses *= mixture.prior_masses(prior[rows])
         masses /= masses.sum(axis=1, keepdims=True)
         if tail is not None:
             _add_tail_effects(masses, tail[rows])
-        cumulative = np.cumsum(masses, axis=1)
-        pairs = np.arange(len(masses))
-        probability[rows] = np.minimum(masses.sum(axis=1, where=mixture.interfering > 0), 1.0)
-        for row, level in enumerate(levels):
-            cell = np.argmax(cumulative >= level, axis=1)
-            beyond = (cumulative[pairs, cell] - level) / masses[pairs, cell]
-            quantiles[row, rows] = _CELL_EDGES[cell + 1] - beyond * np.diff(_CELL_EDGES)[cell]
+        summary[:, rows] = _summarize_masses(masses, mixture.interfering > 0, interval)
+    return summary
+
+
+def summarize_prediction(
+    expected: Floats, log_sd: Floats, estimate: Floats, error: Floats, min_effect: float, interval: float
+) -> Floats:
+    """Like `summarize_posterior`, with a log-normal prior for each pair whose mean is `expected`."""
+    log_median = np.log(expected) - log_sd**2 / 2
+    summary = np.empty((4, len(estimate)))
+    for rows in _batches(len(estimate)):
+        below = special.ndtr((np.log(_CELL_EDGES[1:-1]) - log_median[rows, None]) / log_sd[rows, None])
+        prior = np.diff(below, axis=1, prepend=0.0, append=1.0) + 1e-12
+        masses = grid_likelihood(estimate[rows], error[rows]) * prior
+        summary[:, rows] = _summarize_masses(masses / masses.sum(axis=1, keepdims=True), min_effect < GRID, interval)
+    return summary
+
+
+def _summarize_masses(masses: Floats, is_interfering: Mask, interval: float) -> Floats:
+    cumulative = np.cumsum(masses, axis=1)
+    pairs = np.arange(len(masses))
+    quantiles = []
+    for level in np.clip([0.5, (1 - interval) / 2, (1 + interval) / 2], 1e-9, 1 - 1e-9):
+        cell = np.argmax(cumulative >= level, axis=1)
+        beyond = (cumulative[pairs, cell] - level) / masses[pairs, cell]
+        quantiles.append(_CELL_EDGES[cell + 1] - beyond * np.diff(_CELL_EDGES)[cell])
     median, low, high = quantiles
+    probability = np.minimum(masses.sum(axis=1, where=is_interfering), 1.0)
     # The first cell stands for no slowdown at all, which the interval of a harmless pair must include.
-    return probability, median, np.where(low < _CELL_EDGES[1], 0.0, low), high
+    return np.array([probability, median, np.where(low < _CELL_EDGES[1], 0.0, low), high])
 
 
 def _add_tail_effects(masses: Floats, tail: Floats) -> None:
@@ -307,10 +288,10 @@ def log_marginal_likelihood(mixture: Mixture, estimate: Floats, error: Floats, p
     return float(np.sum(np.log(prior * interfering + (1 - prior) * null) + log_scale))
 
 
-def _estimate_error_scale(mixture: Mixture, estimate: Floats, error: Floats, prior: Floats) -> float:
+def _estimate_error_scale(mixture: Mixture, estimate: Floats, error: Floats) -> float:
     """Return the factor on the standard errors, among `_ERROR_SCALES`, with the highest penalised likelihood."""
     sample = np.linspace(0, len(estimate) - 1, min(len(estimate), _MAX_ERROR_SCALE_PAIRS)).astype(np.int64)
-    probability = mixture.rescale_prior(prior[sample])
+    probability = np.full(len(sample), mixture.share)
 
     def objective(scale: float) -> float:
         log_likelihood = log_marginal_likelihood(mixture, estimate[sample], error[sample] * scale, probability)

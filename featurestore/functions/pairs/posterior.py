@@ -13,38 +13,25 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 import numpy as np
-from scipy import special
 
-from featurestore.array_types import Floats, Ints
-from featurestore.functions.pairs.calibration import Calibration, calibrate
+from featurestore.array_types import Floats, Ints, Mask
 from featurestore.functions.pairs.mixture import (
     GRID_POWERS,
-    TYPICAL_SHARE,
     Mixture,
-    class_likelihoods,
     default_mixture,
     fit_mixture,
-    log_likelihood_ratio,
     normal_log_likelihood,
 )
 from featurestore.functions.regression.covariates import FULL_NODE
-from featurestore.functions.regression.reverse_causation import correct_reverse_causation
 from featurestore.functions.types import (
     EstimatorOptions,
-    PairEvidence,
-    PairPredictions,
     SparseFit,
     TailEffects,
-    VictimFit,
     is_implausible_speedup,
-    to_sparse_fit,
 )
 from featurestore.numeric.linalg import Cholesky, invert_positive_definite
 
-#: Number of slowdown classes in the evidence from which unseen pairs are predicted.
-_SLOWDOWN_CLASSES = 10
-
-#: The preliminary mixture and the calibration have few parameters, so about this many observed pairs are enough.
+#: The preliminary mixture has few parameters, so about this many observed pairs are enough.
 _SAMPLE_PAIRS = 5_000
 #: On full nodes, the common error adds up over at most this many co-runners. More would let all slowdowns shrink.
 _COMMON_ERROR_LOAD = 2.0
@@ -69,6 +56,7 @@ class PairEstimates:
         activations: Number of the victim's activations that overlapped with the aggressor.
         placebo: Effect of the aggressor's cluster-wide concurrency.
         placebo_se: Its standard error.
+        has_column: Whether the aggressor had its own column in the victim's regression.
     """
 
     victim: Ints
@@ -79,110 +67,41 @@ class PairEstimates:
     activations: Ints
     placebo: Floats
     placebo_se: Floats
+    has_column: Mask
 
 
 @dataclass(frozen=True, slots=True)
 class Posterior:
-    """The fitted mixture, and each pair's estimate under it. Arrays have one element per row of `pairs`.
+    """The fitted mixture, and the estimates under it, with one element per row of `PairEstimates`.
 
     Attributes:
-        fits: The input.
-        corrected_fits: The fits after the correction for reverse causation.
-        pairs: The estimates of `corrected_fits`.
-        prior_probability: Prior probability of interfering, at a base rate of `TYPICAL_SHARE`.
-        estimate: Estimate of log(1 + slowdown) with the victim's other aggressors marginalised.
+        estimate: Estimate of log(1 + slowdown) with the victim's other aggressors marginalised. It is NaN for all
+            pairs of a victim that has too few overlaps with each of them.
         error: Its standard error.
     """
 
-    fits: Sequence[VictimFit | SparseFit]
-    corrected_fits: Sequence[SparseFit]
-    pairs: PairEstimates
-    prior_probability: Floats
     mixture: Mixture
     estimate: Floats
     error: Floats
 
 
-def fit_posterior(
-    fits: Sequence[VictimFit | SparseFit],
-    options: EstimatorOptions,
-    prior: PairPredictions | None = None,
-    cached: Posterior | None = None,
-) -> Posterior:
+def fit_posterior(fits: Sequence[SparseFit], pairs: PairEstimates, options: EstimatorOptions) -> Posterior:
     """Fit the mixture to all pairs, from one fit per victim, and refine each pair's estimate with `marginalize`.
 
-    Pairs without a prediction in `prior` get `TYPICAL_SHARE`. `cached` is an earlier result for the same options and
-    prior. It is reused if it comes from the same list of fits.
+    `pairs` is the result of `collect_estimates`.
     """
-    if cached is not None and cached.fits is fits:
-        return cached
-    corrected = correct_reverse_causation([to_sparse_fit(fit) for fit in fits])
-    pairs = _collect_estimates(corrected)
-    probability = prior_probabilities(pairs, prior)
     has_enough_data = pairs.overlaps >= options.min_overlaps
     # The mixture is never fitted to the raw estimates. If something slows down every activation that has co-runners,
     # harmless pairs look alike slowed, and the fit would conclude that nearly all pairs interfere. Marginalising
     # under the default mixture first removes the error that a victim's pairs have in common.
     mixture = default_mixture(options.min_effect)
     error_scale = None
-    for stride in (_sample_stride(pairs, options), 1):
-        estimate, error = _marginalize_all(corrected, mixture.rescale_prior(probability), mixture, options, stride)
+    for stride in (max(1, int(has_enough_data.sum()) // _SAMPLE_PAIRS), 1):
+        estimate, error = _marginalize_all(fits, len(pairs.victim), mixture, options, stride)
         usable = np.where(has_enough_data, estimate, np.nan)
-        mixture = fit_mixture(usable, error, options.min_effect, probability, error_scale)
+        mixture = fit_mixture(usable, error, options.min_effect, error_scale)
         error_scale = mixture.error_scale
-    return Posterior(fits, corrected, pairs, probability, mixture, estimate, error)
-
-
-def compute_evidence(
-    fits: Sequence[VictimFit | SparseFit],
-    options: EstimatorOptions | None = None,
-    prior: PairPredictions | None = None,
-    cached: Posterior | None = None,
-) -> tuple[PairEvidence, float]:
-    """Return each pair's likelihood ratio of interfering, and the estimated share of pairs that interfere.
-
-    The prior affects a pair's evidence only through the other pairs. The arguments are those of `fit_posterior`.
-    """
-    posterior = fit_posterior(fits, options or EstimatorOptions(), prior, cached)
-    rows = np.flatnonzero(np.isfinite(posterior.estimate))
-    estimate = posterior.estimate[rows]
-    error = posterior.error[rows]
-    evidence = PairEvidence(
-        functions=posterior.corrected_fits[0].functions if fits else 0,
-        victim=posterior.pairs.victim[rows],
-        aggressor=posterior.pairs.aggressor[rows],
-        log_odds=log_likelihood_ratio(posterior.mixture, estimate, error),
-        weight=1.0 / (1.0 + (error / 0.1) ** 2),
-        class_likelihoods=class_likelihoods(posterior.mixture, estimate, error, _SLOWDOWN_CLASSES),
-    )
-    return evidence, posterior.mixture.share
-
-
-def calibrate_split_half(
-    fits: Sequence[VictimFit | SparseFit],
-    options: EstimatorOptions,
-    prior: PairPredictions | None = None,
-    cached: Posterior | None = None,
-) -> Calibration | None:
-    """Calibrate the probabilities of interference by checking each half of the data against the other half.
-
-    The training period is divided into consecutive intervals, and the halves are the even and the odd ones.
-
-    The arguments are those of `fit_posterior`. The result is None if no fit has split-half estimates.
-    """
-    if not any(fit.halves for fit in fits):
-        return None
-    posterior = fit_posterior(fits, options, prior, cached)
-    mixture = posterior.mixture
-    stride = _sample_stride(posterior.pairs, options)
-    probability = mixture.rescale_prior(posterior.prior_probability)
-    ratios = np.full((2, len(probability)), np.nan)
-    for half in (0, 1):
-        estimate, error = _marginalize_all(posterior.corrected_fits, probability, mixture, options, stride, half)
-        usable = (posterior.pairs.overlaps >= options.min_overlaps) & np.isfinite(estimate)
-        ratios[half, usable] = log_likelihood_ratio(mixture, estimate[usable], error[usable])
-    predicted = special.expit(special.logit(np.clip(probability, 1e-5, 1 - 1e-5)) + ratios)
-    return calibrate(predicted.ravel(), ratios[::-1].ravel())
+    return Posterior(mixture, estimate, error)
 
 
 def exclude_aggressors(fit: SparseFit, aggressors: Collection[int]) -> SparseFit:
@@ -211,20 +130,9 @@ def exclude_aggressors(fit: SparseFit, aggressors: Collection[int]) -> SparseFit
         columns=fit.columns[keep],
         log_slowdown=fit.log_slowdown[keep],
         precision=marginal(fit.precision),
-        halves=tuple((half[keep], marginal(precision)) for half, precision in fit.halves),
+        prior_precision=fit.prior_precision[keep],
         tail=TailEffects(fit.tail.aggressors[has_tail], fit.tail.values[has_tail]),
     )
-
-
-def predicted_probabilities(pairs: PairEstimates, prior: PairPredictions | None) -> Floats:
-    """Return each pair's predicted probability, or NaN if it has none."""
-    return np.full(len(pairs.victim), np.nan) if prior is None else prior.lookup(pairs.victim, pairs.aggressor)
-
-
-def prior_probabilities(pairs: PairEstimates, prior: PairPredictions | None) -> Floats:
-    """Return each pair's predicted probability, or the base rate `TYPICAL_SHARE` if it has none."""
-    predicted = predicted_probabilities(pairs, prior)
-    return np.where(np.isfinite(predicted), predicted, TYPICAL_SHARE)
 
 
 def marginalize(estimate: Floats, precision: Floats, prior: Floats, common_sd: float) -> tuple[Floats, Floats]:
@@ -307,38 +215,27 @@ def _grid_moments(masses: Floats) -> tuple[Floats, Floats]:
     return mean, np.maximum(second / total - mean**2, 1e-6)
 
 
-def _sample_stride(pairs: PairEstimates, options: EstimatorOptions) -> int:
-    return max(1, int(np.sum(pairs.overlaps >= options.min_overlaps)) // _SAMPLE_PAIRS)
-
-
 def _marginalize_all(
-    fits: Sequence[SparseFit],
-    prior: Floats,
-    mixture: Mixture,
-    options: EstimatorOptions,
-    stride: int,
-    half: int | None = None,
+    fits: Sequence[SparseFit], n_pairs: int, mixture: Mixture, options: EstimatorOptions, stride: int
 ) -> tuple[Floats, Floats]:
-    """Apply `marginalize` to one in `stride` victims, and return each pair's log(1 + slowdown) and standard error.
-
-    `half` selects the data from the even (0) or odd (1) time intervals, or all data (None).
-    """
-    estimate = np.full(len(prior), np.nan)
-    error = np.full(len(prior), np.nan)
+    """Apply `marginalize` to one in `stride` victims, and return each pair's log(1 + slowdown) and standard error."""
+    estimate = np.full(n_pairs, np.nan)
+    error = np.full(n_pairs, np.nan)
     first_row = 0
     for fit in fits:
-        if fit.victim % stride == 0 and len(fit.columns) and (half is None or fit.halves):
+        if fit.victim % stride == 0 and len(fit.columns) and fit.effective_overlaps.max() >= options.min_overlaps:
             rows = first_row + np.searchsorted(fit.co_runners, fit.columns)
-            raw, precision = (fit.log_slowdown, fit.precision) if half is None else fit.halves[half]
-            masses = mixture.prior_masses(prior[rows])
+            masses = mixture.prior_masses(np.full(len(rows), mixture.share))
             load = fit.effective_overlaps.sum() / fit.rows if FULL_NODE in fit.covariate_effects else 0.0
             common_sd = options.common_sd / max(1.0, load / _COMMON_ERROR_LOAD)
-            estimate[rows], error[rows] = marginalize(raw, precision, masses, common_sd)
+            estimate[rows], error[rows] = marginalize(fit.log_slowdown, fit.precision, masses, common_sd)
         first_row += len(fit.co_runners)
     return estimate, error
 
 
-def _collect_estimates(fits: Sequence[SparseFit]) -> PairEstimates:
+def collect_estimates(fits: Sequence[SparseFit]) -> PairEstimates:
+    """Return a row for each co-runner of each fit."""
+
     def column(name: str) -> Floats:
         return np.concatenate([getattr(fit, name) for fit in fits]) if fits else np.zeros(0)
 
@@ -351,4 +248,5 @@ def _collect_estimates(fits: Sequence[SparseFit]) -> PairEstimates:
         activations=column("activations").astype(np.int64),
         placebo=column("placebo"),
         placebo_se=column("placebo_se"),
+        has_column=np.concatenate([np.zeros(0, bool), *(np.isin(fit.co_runners, fit.columns) for fit in fits)]),
     )

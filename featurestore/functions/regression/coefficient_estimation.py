@@ -1,6 +1,6 @@
 """Solve the slowdown regression, and estimate the uncertainty of its coefficients.
 
-This covers model-based variances, cluster-robust variances, and separate estimates from two halves of the data.
+This covers model-based and cluster-robust variances.
 
 The model is not linear, so the precision of an estimate depends on its value: one that is too low by chance seems
 more precise. A fit is therefore linearised at a point that depends less on noise, where negative and uncertain
@@ -10,7 +10,7 @@ matters most if many aggressors run together, as timers do, because their noisy 
 
 References:
     Liang and Zeger, Biometrika 73 (1986) 13, for cluster-robust errors. Bickel, J. Am. Statist. Assoc. 70 (1975) 428,
-    for the one-step estimate of each half. Hausman, Econometrica 46 (1978) 1251, for the specification test.
+    for the one-step estimate. Hausman, Econometrica 46 (1978) 1251, for the specification test.
 """
 
 from dataclasses import dataclass, replace
@@ -58,7 +58,6 @@ class RegressionEstimate:
         noise: Standard deviation of the log duration.
         residual: Residuals of the log duration, shape (n,).
         factor: The factor by which co-runners lengthened each activation, shape (n,).
-        halves: Slowdowns and their precision, estimated from each half of the data alone.
         end_corrected: Whether `end_correction` was applied.
     """
 
@@ -72,27 +71,23 @@ class RegressionEstimate:
     noise: float
     residual: Floats
     factor: Floats
-    halves: tuple[tuple[Floats, Floats], ...]
     end_corrected: bool
 
 
-def fit_regression(
-    problem: RegressionProblem, error_cluster: Ints, half: Ints, options: EstimatorOptions
-) -> RegressionEstimate:
+def fit_regression(problem: RegressionProblem, error_cluster: Ints, options: EstimatorOptions) -> RegressionEstimate:
     """Fit the robust (Huber) regression, and estimate the variances of its coefficients.
 
     A singular problem gives large variances, not a warning. If a fit with `end_correction` diverges or fails a
     Hausman test, it is repeated without the correction.
 
-    `error_cluster` numbers each row's cluster from 0; errors may be correlated within a cluster. `half` assigns each
-    row to half 0 or 1 of the data. Both have shape (n,).
+    `error_cluster` numbers each row's cluster from 0; errors may be correlated within a cluster. Shape (n,).
     """
     result = run_irls(problem, options)
     if problem.end_correction is None or _is_stable(result):
-        estimate = _estimate_uncertainty(problem, result, error_cluster, half, options)
+        estimate = _estimate_uncertainty(problem, result, error_cluster, options)
         if estimate is not None:
             return estimate
-    return fit_regression(replace(problem, end_correction=None), error_cluster, half, options)
+    return fit_regression(replace(problem, end_correction=None), error_cluster, options)
 
 
 def _is_stable(result: SolverResult) -> bool:
@@ -107,9 +102,9 @@ def _shrink(slowdown: Floats, se: Floats) -> Floats:
 
 
 def _estimate_uncertainty(
-    problem: RegressionProblem, result: SolverResult, error_cluster: Ints, half: Ints, options: EstimatorOptions
+    problem: RegressionProblem, result: SolverResult, error_cluster: Ints, options: EstimatorOptions
 ) -> RegressionEstimate | None:
-    """Compute the variances and the split-half estimates, or return None if the data rejects `end_correction`."""
+    """Compute the variances, or return None if the data rejects `end_correction`."""
     q = problem.covariates.n_columns
     threshold = options.huber * result.scale
     inlier = np.abs(result.residual) <= threshold
@@ -137,28 +132,18 @@ def _estimate_uncertainty(
     prior_score = -penalty * coefficients
 
     jacobian = terms.jacobian
-    half_masks = [(inlier & (half == index)).astype(np.float64) for index in (0, 1)]
-    grams = [compute_gram(problem.covariates, jacobian, mask / result.relative_noise**2) for mask in half_masks]
-    groups = indicator_matrix(2 * error_cluster + half, 2 * (int(error_cluster.max()) + 1))
+    gram = compute_gram(problem.covariates, jacobian, inlier / result.relative_noise**2)
+    groups = indicator_matrix(error_cluster, int(error_cluster.max()) + 1)
     scores = compute_group_scores(problem.covariates, jacobian, psi / result.relative_noise, groups)
-
     if correction is not None:
         scores += result.correction_weight * correction.group_scores(terms, groups)
-        for gram, mask in zip(grams, half_masks, strict=True):
-            gram[q:, q:] += result.correction_weight * correction.gram(terms, mask)
+        gram[q:, q:] += result.correction_weight * correction.gram(terms, inlier.astype(np.float64))
 
-    cholesky = Cholesky(grams[0] + grams[1], penalty)
+    cholesky = Cholesky(gram, penalty)
     inverse = cholesky.inverse()
     variance = inverse.diagonal() * dispersion
-
-    halves = []
-    for index, gram in enumerate(grams):
-        half_cholesky = Cholesky(gram, penalty)
-        step = half_cholesky.solve(scores[index::2].sum(axis=0) + prior_score)
-        halves.append(((coefficients + step)[q:], half_cholesky.marginal_precision(q) / dispersion))
-
     step = cholesky.solve(scores.sum(axis=0) + prior_score) if is_moved else np.zeros(len(penalty))
-    cluster_influence = (scores[::2] + scores[1::2]) @ inverse[:, q:]
+    cluster_influence = scores @ inverse[:, q:]
     return RegressionEstimate(
         beta=result.coefficients[:q],
         slowdown=(coefficients + step)[q:],
@@ -170,7 +155,6 @@ def _estimate_uncertainty(
         noise=noise,
         residual=result.residual * result.relative_noise,
         factor=result.terms.factor,
-        halves=tuple(halves),
         end_corrected=problem.end_correction is not None,
     )
 

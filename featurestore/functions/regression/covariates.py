@@ -301,6 +301,10 @@ def _node_columns(design: VictimDesign, rows: Ints, node_index: Ints, category: 
 
     Neither uses the activation itself or any that overlaps it. Its own load would absorb the slowdowns that the
     regression estimates, and overlapping activations depend on its duration, the response.
+
+    The slowness must not get a negative coefficient. Within one burst of runs, the mean of the others falls exactly
+    as the activation's own duration rises. That would explain all noise, and turn the differences between bursts
+    into slowdowns.
     """
     start = design.start[rows]
     end = design.end[rows]

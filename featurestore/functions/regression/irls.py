@@ -34,8 +34,11 @@ _NULL_SCALE_ROWS = 10.0
 _MIN_CLASS_ROWS = 20
 #: The separate noise levels are estimated once, after this many iterations. Convergence is tested only afterwards.
 _WARM_UP_ITERATIONS = 2
-#: Prior precision of a fixed effect.
+#: Prior precision of a fixed effect, and of a dropped one.
 _FIXED_PRECISION = 1e-9
+_DROPPED_PRECISION = 1e12
+#: The slowdown that a partial overlap may cause completely or not at all.
+_PARTIAL_OVERLAP_SD = 0.25
 #: Fractions of a step that the line search tries, in order.
 _STEP_LENGTHS = (1.0, 1 / 2, 1 / 4, 1 / 8, 1 / 16, 1 / 32)
 #: Lower bound of the degrees of freedom in the correction weight, as a fraction of the rows.
@@ -48,11 +51,13 @@ _MAX_CORRECTION_WEIGHT = 1.2
 class RandomEffect:
     """A group of regressors whose coefficients share a normal prior, like a ridge penalty that is learned.
 
-    `prior_sd` is the initial guess of the prior's standard deviation.
+    `prior_sd` is the initial guess of the prior's standard deviation. An effect that `must_be_positive` is dropped
+    once a coefficient is negative.
     """
 
     columns: slice
     prior_sd: float
+    must_be_positive: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -167,6 +172,7 @@ def run_irls(problem: RegressionProblem, options: EstimatorOptions) -> SolverRes
             relative_noise = _relative_noise(residual, problem.cold)
             if problem.has_input_size is not None:
                 relative_noise *= _relative_noise(residual / relative_noise, problem.has_input_size)
+            relative_noise *= _partial_overlap_noise(problem.exposures, scale)
             residual = current.residual / relative_noise
             scale = _robust_scale(residual)
         elif iteration > _WARM_UP_ITERATIONS:
@@ -285,6 +291,19 @@ def _relative_noise(residual: Floats, in_class: Mask) -> Floats:
     return np.where(minority, np.clip(_robust_scale(residual[minority]) / reference, 0.5, 3.0), 1.0)
 
 
+def _partial_overlap_noise(exposures: Exposures, scale: float) -> Floats:
+    """Return the factor by which partial overlaps raise each row's noise, relative to the median row.
+
+    A partial overlap may hit or miss the part of an activation that is sensitive. If durations hardly vary, the few
+    such rows at the edges of a burst would otherwise outweigh the comparison with the bursts that ran alone.
+    Noisier durations get equal weights, because their overlaps depend on the response.
+    """
+    exposure = exposures.matrix.data
+    doubt = np.minimum(exposures.sum_rows(exposure * np.maximum(1.0 - exposure, 0.0)), 0.25)
+    variance = np.maximum(scale**2, _PARTIAL_OVERLAP_SD**2 * doubt)
+    return np.sqrt(variance / sample_quantiles(variance, 0.5))
+
+
 def _correction_weight(weight: Floats, residual: Floats, degrees_of_freedom: float, null_scale: float) -> float:
     """Estimate E[psi(e) e] for `end_correction`, capped so that a diverging fit cannot reinforce its correction."""
     mean = float(weight @ residual**2) / max(degrees_of_freedom, _MIN_DEGREES_FRACTION * len(residual))
@@ -301,6 +320,10 @@ def _update_prior_precision(
     updated = precision.copy()
     for effect in effects:
         columns = effect.columns
+        is_dropped = np.any(precision[columns] == _DROPPED_PRECISION)
+        if is_dropped or (effect.must_be_positive and coefficients[columns].min() < 0):
+            updated[columns] = _DROPPED_PRECISION
+            continue
         well_determined = max(float(np.sum(1.0 - variance[columns] * precision[columns])), 0.0)
         sum_of_squares = coefficients[columns] @ coefficients[columns] + prior_count * effect.prior_sd**2
         updated[columns] = (well_determined + prior_count) / sum_of_squares

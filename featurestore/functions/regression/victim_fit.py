@@ -22,6 +22,7 @@ import numpy as np
 from featurestore.array_types import Floats, Ints
 from featurestore.functions.regression.coefficient_estimation import RegressionEstimate, fit_regression
 from featurestore.functions.regression.covariates import (
+    NODE_SLOWNESS,
     PLACEBO,
     PRIOR_SD,
     Covariates,
@@ -60,8 +61,6 @@ _MAX_CHANCE_SE = 2.5
 #: Only slowdowns of this many standard errors are removed from an input size. Removing the others would pass their
 #: errors on to the rest of the request.
 _CLEAR_SE = 2.0
-#: With fewer functions, even a victim without a possible verdict is fitted, because the predictions need its data.
-_MANY_FUNCTIONS = 100
 
 
 def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) -> VictimFit:
@@ -82,15 +81,10 @@ def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) ->
         return replace(fit, reason="too few activations")
     if np.ptp(log_duration) < 1e-9:
         return replace(fit, reason="constant duration")
-    if len(aggressors) == 0:
-        return replace(fit, reason="no neighbours")
-    # None of its pairs could get a verdict. The only slice of a history is fitted again when it grows or ends, so
-    # these activations still count then. In one of several slices, they would be lost.
-    may_skip = not options.pooled and design.functions > _MANY_FUNCTIONS
-    if may_skip and np.max(fit.effective_overlaps / design.work_share) < options.min_overlaps:
-        return replace(fit, reason="too few overlaps")
-
     exposures = select_exposures(design, rows, aggressors, pool_others=True)
+    if len(aggressors) == 0 and exposures.matrix.sum() < options.min_rows:
+        return replace(fit, reason="no neighbours")
+
     estimate, covariates = _regress(design, rows, aggressors, exposures, options)
     offset = np.zeros(len(design.execution))
     for _ in range(_MODE_ROUNDS):
@@ -155,7 +149,6 @@ def _scale_slowdowns(estimate: RegressionEstimate, factors: Floats) -> Regressio
         variance=estimate.variance * np.append(np.ones(len(estimate.beta)), scale**2),
         precision=estimate.precision / squares,
         prior_precision=estimate.prior_precision / scale**2,
-        halves=tuple((half * scale, precision / squares) for half, precision in estimate.halves),
     )
 
 
@@ -176,13 +169,15 @@ def _regress(
         exposures=exposures,
         cold=design.cold[rows],
         random_effects=[
-            RandomEffect(columns, PRIOR_SD[name]) for name, columns in covariates.groups.items() if name in PRIOR_SD
+            RandomEffect(columns, PRIOR_SD[name], must_be_positive=name == NODE_SLOWNESS)
+            for name, columns in covariates.groups.items()
+            if name in PRIOR_SD
         ],
         end_correction=build_end_correction(design, rows, exposures, covariates),
         has_input_size=None if design.input_size is None else np.isfinite(design.input_size[rows]),
     )
     _, error_cluster = rank_codes(design.node[rows] * options.blocks + covariates.time_block)
-    return fit_regression(problem, error_cluster, covariates.time_block % 2, options), covariates
+    return fit_regression(problem, error_cluster, options), covariates
 
 
 def _fit_without_estimates(design: VictimDesign, n_rows: int) -> VictimFit:
@@ -207,16 +202,12 @@ def _fit_without_estimates(design: VictimDesign, n_rows: int) -> VictimFit:
 def _with_estimates(
     fit: VictimFit, estimate: RegressionEstimate, aggressors: Ints, covariates: Covariates, options: EstimatorOptions
 ) -> VictimFit:
-    """Return a copy of `fit` with the regression's results, except the pooled coefficient of rare co-runners."""
+    """Return a copy of `fit` with the regression's results."""
     m = len(aggressors)
     q = len(estimate.beta)
     point = estimate.point[:m]
     inflation = estimate.inflation[:m]
-
-    def to_log(slowdown: Floats) -> Floats:
-        return np.log1p(point) + (slowdown[:m] - point) / (1.0 + point)
-
-    log_slowdown = to_log(estimate.slowdown)
+    log_slowdown = np.log1p(point) + (estimate.slowdown[:m] - point) / (1.0 + point)
     slowdown = np.expm1(log_slowdown)
     se = np.sqrt(estimate.variance[q : q + m] * inflation) * ((1.0 + slowdown) / (1.0 + point))
     reported = is_informative(slowdown, se, options) & (estimate.precision.diagonal()[:m] > 0)
@@ -230,9 +221,12 @@ def _with_estimates(
         placebo_se = np.sqrt(estimate.variance[placebos])
         fit = replace(fit, placebo=by_function(estimate.beta[placebos]), placebo_se=by_function(placebo_se))
 
+    if len(estimate.point) > m:
+        error = np.sqrt(estimate.variance[-1] * estimate.inflation[-1])
+        fit = replace(fit, others=(float(estimate.slowdown[-1]), float(error)))
+
     # The delta method converts precisions to the scale of log(1 + slowdown).
     derivative = (1.0 + point) / np.sqrt(inflation)
-    to_log_scale = np.outer(derivative, derivative)
     return replace(
         fit,
         slowdown=by_function(np.where(reported, slowdown, np.nan)),
@@ -240,13 +234,12 @@ def _with_estimates(
         inflation=by_function(inflation, default=1.0),
         columns=aggressors,
         log_slowdown=log_slowdown,
-        precision=estimate.precision[:m, :m] * to_log_scale,
+        precision=estimate.precision[:m, :m] * np.outer(derivative, derivative),
         prior_precision=estimate.prior_precision[:m] * derivative**2,
         baselines=baseline_durations(covariates, estimate.beta),
         noise=estimate.noise,
         drift=_drift(estimate.residual, covariates.time_block),
         covariate_effects=covariate_effects(covariates, estimate.beta),
-        halves=tuple((to_log(half), precision[:m, :m] * to_log_scale) for half, precision in estimate.halves),
         end_corrected=estimate.end_corrected,
     )
 

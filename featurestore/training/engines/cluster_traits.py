@@ -94,9 +94,13 @@ def find_traits(activations: Activations, other_pods: pa.Table, lineage: Lineage
 
 
 def pool_traits(old: ClusterTraits, new: ClusterTraits) -> ClusterTraits:
-    """Return the newer traits, with the related pairs and rows of both, because the older evidence is kept too."""
+    """Return the newer traits, with the related pairs and rows of both, because the older evidence is kept too.
+
+    A slice in which no node was full does not change the nodes' capacity.
+    """
     return replace(
-        new,
+        new if new.capacity else old,
+        busy_usage=new.busy_usage,
         related=old.related | new.related,
         calls=old.calls | new.calls,
         linked=old.linked | new.linked,

@@ -32,7 +32,6 @@ from featurestore.microseconds import HOUR_US
 from featurestore.numeric.quantiles import grouped_quantiles
 from featurestore.profiles import function_profiles
 from featurestore.profiles.function_profiles import AMOUNTS, RESOURCES, Profiles
-from featurestore.records.verdicts import PairStatus
 from featurestore.snapshot import TABLES
 from featurestore.verdict_rules import spare_unidentified
 
@@ -71,8 +70,7 @@ def empty_tables() -> dict[str, pa.Table]:
 
 def empty_slice_tables() -> dict[str, pa.Table]:
     """Return the descriptive tables of a cluster without recent slices."""
-    features = pa.schema([("function", pa.string()), ("activations", pa.int64())])
-    schemas = {"function_stats": _FUNCTION_STATS, "profiles": _PROFILES, "features": features}
+    schemas = {"function_stats": _FUNCTION_STATS, "profiles": _PROFILES}
     return {**empty_tables(), **{name: schemas[name].empty_table() for name in schemas}}
 
 
@@ -227,19 +225,15 @@ def _mean_pod_counts(
     return pa.array(pods, mask=pods <= 0)
 
 
-def build_pair_table(table: PairTable, evidence: FunctionEvidence, first: int | None, last: int | None) -> pa.Table:
-    """Build the Arrow table of the pairs that ran together or were predicted. Unknown values are null.
+def build_pair_table(table: PairTable, evidence: FunctionEvidence) -> pa.Table:
+    """Build the Arrow table of the pairs that ran together. Unknown values are null.
 
-    A pair's period covers the slices in which it met. If it never met, the period is that of all training rows:
-    from `first` to `last`, in epoch microseconds.
+    A pair's period covers the slices in which it met.
     """
     names = pa.array(evidence.functions, pa.string())
-    period = np.tile([first or 0, last or 0], (len(table.victim), 1))
-    if evidence.fits:  # The pairs that overlapped are in the same order in the pair table and in the fits.
-        overlapped = np.concatenate([fit.effective_overlaps > 0 for fit in evidence.fits])
-        period[table.effective_overlaps > 0] = np.concatenate(evidence.periods)[overlapped]
+    period = np.concatenate([np.zeros((0, 2), np.int64), *evidence.periods])
     status = np.array(table.status, dtype=object)
-    selected = np.flatnonzero((status != PairStatus.UNKNOWN) | (table.effective_overlaps > 0))
+    selected = np.flatnonzero(table.effective_overlaps > 0)
     p95 = np.full(len(status), np.nan) if table.slowdown_p95 is None else table.slowdown_p95
     victims, aggressors = (names.take(codes).to_pylist() for codes in (table.victim, table.aggressor))
     reasons = spare_unidentified(table.reason, victims, aggressors)
@@ -271,15 +265,15 @@ def build_function_table(
     function_stats: FunctionStats,
     measured: Profiles,
     declared: pa.Table,
+    declared_share: Floats,
     levels: Mapping[str, Mapping[str, str]],
-    predicted: Mapping[str, Sequence[str]] | None = None,
+    limits: Floats,
 ) -> pa.Table:
     """Build the table of each function's resource usage, usage levels (low, medium or high) and latency.
 
     It has one row per function and node type.
 
-    Measured values take precedence over declared ones, and declared ones over predicted ones. A row with an empty
-    node type covers all types.
+    Measured values take precedence over declared ones. A row with an empty node type covers all types.
 
     Args:
         names: Function names in code order.
@@ -287,11 +281,10 @@ def build_function_table(
         function_stats: The rows of `build_function_stats`.
         measured: Measured resource profiles.
         declared: Resource amounts from imported files.
+        declared_share: These amounts as shares of a typical node, shape (len(declared), 4).
         levels: Usage levels declared in workflows, by function and resource.
-        predicted: Predicted usage levels in code order, keyed by resource or "dominant".
+        limits: The thresholds between the levels.
     """
-    all_types = measured.node_type < 0
-    limits = function_profiles.fit_level_thresholds(measured.share[all_types])
     rows: dict[tuple[str, str], dict[str, object]] = {}
     for (function, node_type), (count, p50, p95) in function_stats.items():
         rows[function, node_type] = _function_row(function, node_type, count, p50, p95)
@@ -312,24 +305,21 @@ def build_function_table(
             "source": "measured",
             "dominant": function_profiles.find_dominant_resource(measured.notable_share(row)),
         }
-    for declaration in declared.to_pylist():
+    notable = function_profiles.drop_small_amounts(declared_share, function_profiles.read_declared_amounts(declared))
+    for declaration, share in zip(declared.to_pylist(), notable, strict=True):
         entry = rows.setdefault(
             (declaration["function"], declaration["node_type"]),
             _function_row(declaration["function"], declaration["node_type"], 0, None, None),
         )
         if entry["source"] != "measured":
             entry |= {name: declaration[name] for name in AMOUNTS} | {"source": "declared"}
+            entry |= dict(zip(RESOURCES, function_profiles.classify_levels(share, limits), strict=True))
+            entry["dominant"] = function_profiles.find_dominant_resource(share)
     for function, named_levels in levels.items():
         entry = rows.setdefault((function, ""), _function_row(function, "", 0, None, None))
         if entry["source"] != "measured":
-            high = [name for name in RESOURCES if named_levels.get(name) == "high"]
-            entry |= {name: named_levels.get(name, "") for name in RESOURCES} | {"source": "declared"}
-            entry["dominant"] = high[0] if len(high) == 1 else "mixed"
-    predictions = predicted or {}
-    for code, function in enumerate(names):
-        entry = rows.get((function, ""), {"source": "unknown"})
-        if entry["source"] == "" and any(names[code] for names in predictions.values()):
-            entry |= {name: names[code] for name, names in predictions.items()} | {"source": "predicted"}
+            entry |= {name: named_levels.get(name) or entry[name] for name in RESOURCES} | {"source": "declared"}
+            entry["dominant"] = function_profiles.find_highest_level([str(entry[name]) for name in RESOURCES])
     ordered = [rows[key] for key in sorted(rows)]
     return pa.Table.from_pylist(ordered, schema=table_schema("functions"))
 

@@ -32,7 +32,7 @@ from featurestore.functions.regression.victim_fit import estimate_input_sizes, f
 from featurestore.functions.types import SparseFit, VictimDesign
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.numeric.parallel_map import map_ordered
-from featurestore.profiles import activation_usage, classifier, function_profiles
+from featurestore.profiles import activation_usage, function_profiles
 from featurestore.training.engines import output_tables
 from featurestore.training.engines.base import (
     Progress,
@@ -91,7 +91,6 @@ def fit_slice(
     with single_threaded_blas(), ThreadPoolExecutor(1) as pool:  # The descriptive tables do not need the fits.
         traits = find_traits(trimmed, data.other_pods, lineage)
         activations = apply_traits(activations, traits, data.other_pods)
-        features = classifier.build_function_features(activations, data.activations)
         data = replace(data, activations=data.activations.schema.empty_table())
         profiles, peak_usage = function_profiles.measure_amounts(activations, data.placements, usage, options.step_us)
 
@@ -111,9 +110,6 @@ def fit_slice(
 
     weight = np.bincount(activations.function, minlength=len(activations.functions))
     tables["profiles"] = output_tables.build_profile_table(activations, profiles, weight)
-    tables["features"] = pa.table(
-        {"function": activations.functions, "activations": weight, **{str(i): v for i, v in enumerate(features.T)}}
-    )
     rows = activations.is_training_row
     span = [int(activations.start[rows].min()), int(activations.end[rows].max())] if rows.any() else None
     if traits.unexplained_rows:  # The context belongs to other slices.

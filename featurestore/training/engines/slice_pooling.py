@@ -12,13 +12,12 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from featurestore.array_types import Floats
 from featurestore.arrow_conversion import decode_dictionaries, from_floats, to_codes, to_floats
 from featurestore.functions import diagnostic_tables
 from featurestore.functions.estimator import InterferenceModel
 from featurestore.functions.pooling import pool_evidence
 from featurestore.functions.types import EstimatorOptions, SparseFit
-from featurestore.profiles import classifier, function_profiles
+from featurestore.profiles import function_profiles
 from featurestore.schemas import EXPORT_TABLES
 from featurestore.training.engines import output_tables
 from featurestore.training.engines.base import SliceSummary, TrainingResult
@@ -28,7 +27,6 @@ from featurestore.training.engines.cluster_traits import estimate_full_nodes, po
 TABLE_KEYS: Mapping[str, tuple[str, ...]] = {
     "function_stats": ("function", "node_type"),
     "profiles": ("function", "node_type"),
-    "features": ("function",),
     "latencies": ("function", "node_type", "node"),
     "co_runner_sets": ("function", "node_type", "node", "co_runner_set"),
 }
@@ -106,7 +104,7 @@ def _average_tables(old: pa.Table, new: pa.Table, keys: Sequence[str]) -> pa.Tab
 
 
 def build_model(summary: SliceSummary, declarations: Declarations, options: EstimatorOptions) -> TrainingResult:
-    """Decide which pairs interfere, predict those that never met, and rate each function's resource usage."""
+    """Decide which pairs interfere, estimate each function's sensitivity and pressure, and rate its usage."""
     evidence = summary.evidence
     tables = {**output_tables.empty_slice_tables(), **summary.tables}
     names = evidence.functions
@@ -119,39 +117,37 @@ def build_model(summary: SliceSummary, declarations: Declarations, options: Esti
         for row in tables["function_stats"].to_pylist()
     }
     measured = output_tables.read_profile_table(tables["profiles"], functions, node_types)
-    measured = function_profiles.add_node_shares(
-        measured, np.array(summary.peak_usage), declarations.nodes, node_types
-    )
+    capacity = function_profiles.node_capacity(declarations.nodes, np.array(summary.peak_usage), node_types)
+    measured = replace(measured, share=measured.p50 / capacity[measured.node_type + 1])
 
-    profile = _profile_matrix(functions, measured, declarations.declared)
-    n_activations = np.array([max(stats.get((names[fit.victim], ""), [0])[0], fit.rows) for fit in fits], np.int64)
-    predictable = np.isfinite(profile).any(axis=1) | (n_activations >= options.min_rows)
     may_be_full = traits.unexplained_rows > _MAX_UNEXPLAINED_SHARE * sum(fit.rows for fit in fits)
     model = InterferenceModel(options, related_codes(traits, functions), may_be_full=may_be_full)
-    model.combine(fits, profile, predictable)
+    model.combine(fits)
     pair_table = model.predict()
-    pairs = output_tables.build_pair_table(pair_table, evidence, summary.first_start, summary.last_end)
+    pairs = output_tables.build_pair_table(pair_table, evidence)
 
-    limits = function_profiles.fit_level_thresholds(measured.share[measured.node_type < 0])
-    features = _feature_matrix(tables["features"], functions)
-    classification = classifier.classify_unmeasured(features, measured, limits, fits)
+    declared_share = function_profiles.read_declared_amounts(declarations.declared) / capacity[0]
+    is_measured = np.isin(to_codes(declarations.declared["function"], functions), measured.function)
+    shares = np.vstack([measured.share[measured.node_type < 0], declared_share[~is_measured]])
+    limits = function_profiles.fit_level_thresholds(shares)
     levels = function_profiles.read_declared_levels(declarations.workflows, names)
     function_table = output_tables.build_function_table(
-        names, evidence.node_types, stats, measured, declarations.declared, levels, classification.predicted
+        names, evidence.node_types, stats, measured, declarations.declared, declared_share, levels, limits
     )
     metrics = {
         **{name: summary.counts.get(name, 0) for name in ("activations", "composites", "placed", "training_rows")},
         **_fit_metrics(names, [fit for fit in fits if (names[fit.victim], "") in stats]),
         "attribution": dict(summary.attribution),
         "pairs": count_statuses(pairs),
-        "calibration": dict(model.calibration_),
         "class_limits": dict(zip(function_profiles.RESOURCES, limits.tolist(), strict=True)),
-        "classes": {name: dict(score) for name, score in classification.scores.items()},
         "disagreements": function_profiles.find_declared_mismatches(functions, measured, limits, levels),
+        "capacity": dict(traits.capacity),
+        "demand": dict(traits.demand),
+        "may_be_full": may_be_full,
         "full_nodes": estimate_full_nodes(traits, tables["concurrency"], tables["latencies"]),
     }
     published = {name: tables[name] for name in ("latencies", "concurrency", "co_runner_sets")}
-    details = diagnostic_tables.build_fit_tables(functions, node_types, fits, pair_table)
+    details = diagnostic_tables.build_fit_tables(functions, node_types, fits, pair_table, model.factors_)
     return TrainingResult({"pairs": pairs, "functions": function_table, **published}, metrics, details=details)
 
 
@@ -167,28 +163,3 @@ def _fit_metrics(names: Sequence[str], fits: Sequence[SparseFit]) -> dict[str, A
         "unfitted": dict(Counter(fit.reason for fit in fits if fit.reason)),
         "drift": {names[fit.victim]: round(fit.drift, 3) for fit in fits if np.isfinite(fit.drift)},
     }
-
-
-def _feature_matrix(table: pa.Table, functions: pa.Array) -> Floats:
-    """Return the classifier's features by function code, NaN for a function without recent activations."""
-    columns = table.drop_columns(["function", "activations"]).columns
-    matrix = np.full((len(functions), len(columns)), np.nan)
-    for index, column in enumerate(columns):
-        matrix[to_codes(table["function"], functions), index] = to_floats(column)
-    return matrix
-
-
-def _profile_matrix(functions: pa.Array, measured: function_profiles.Profiles, declared: pa.Table) -> Floats:
-    """Return each function's CPU, memory, network and disk usage, shape (n_functions, 4).
-
-    A value is measured if possible, otherwise user-declared, and otherwise NaN.
-    """
-    matrix = np.full((len(functions), len(function_profiles.AMOUNTS)), np.nan)
-    code = to_codes(declared["function"], functions)
-    for column, name in enumerate(function_profiles.AMOUNTS):
-        matrix[code[code >= 0], column] = to_floats(declared[name])[code >= 0]
-    all_types = measured.node_type < 0
-    medians = measured.p50[all_types]
-    rows = measured.function[all_types]
-    matrix[rows] = np.where(np.isfinite(medians), medians, matrix[rows])
-    return matrix

@@ -144,7 +144,8 @@ def test_a_function_loses_what_its_overlapped_activations_take_longer():
         {"workload": "web", "node": "a", "start": start, "end": start + latency, "latency_s": latency}
     )
     hog = pd.DataFrame({"workload": "hog", "node": np.where(BUSY, "a", "b"), "start": start, "end": start + 9})
-    loss = measure_activations(pd.concat([victim, hog], ignore_index=True).assign(level=1.0), [HOG])
+    model = {"sensitivity": 0.0, "pressure": 1.0, "baseline_s": 1.0, "node_share": 0.0}
+    loss = measure_activations(pd.concat([victim, hog], ignore_index=True).assign(level=1.0, **model), [HOG])
     by_cause = to_frame(loss).groupby("cause")
     assert by_cause.get_group("neighbour")["request_s"].tolist() == pytest.approx([3, 0, 12])
     assert by_cause.get_group("traffic")["usual_latency_s"].tolist() == pytest.approx([12] * 3)

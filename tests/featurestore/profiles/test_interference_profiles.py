@@ -4,12 +4,14 @@ import re
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 import pytest
 
 from featurestore.profiles.function_profiles import AMOUNTS, RESOURCES
 from featurestore.profiles.interference_profiles import build_interference_profiles
 from featurestore.profiles.side_classifier import predict_side
 from featurestore.records.interference_classes import describe_classifier, describe_profile
+from featurestore.schemas import DETAIL_TABLES
 from tests.support.snapshots import table
 
 
@@ -23,10 +25,26 @@ def all_pairs(names, **slowdowns):
     return [pair(a, b, slowdowns.get(a + b, 0.0)) for a in names for b in names]
 
 
-def build(pairs, usage=None, window_pairs=()):
+def fits_table(fits):
+    rows = [{"function": name, "runs": 100, "reason": "", **fit} for name, fit in fits.items()]
+    return pa.Table.from_pylist(rows, DETAIL_TABLES["fits"])
+
+
+def factors(sensitivity, pressure, width=0.2):
+    """Return a function's factors, with intervals that extend by a share of their size."""
+    ends = {"": 1, "_low": 1 - width, "_high": 1 + width}
+    sides = {"sensitivity": sensitivity, "pressure": pressure}
+    return {side + end: value * scale for side, value in sides.items() for end, scale in ends.items()}
+
+
+def build(pairs, usage=None, window_pairs=(), fits=None, **options):
     functions = [{"function": name, "node_type": "", **amounts} for name, amounts in (usage or {}).items()]
     profiles, _ = build_interference_profiles(
-        table("pairs", pairs), table("window_pairs", window_pairs), table("functions", functions)
+        table("pairs", pairs),
+        table("window_pairs", window_pairs),
+        table("functions", functions),
+        fits_table(fits or {}),
+        **options,
     )
     return {row["workload"]: row for row in profiles.to_pylist()}
 
@@ -36,25 +54,34 @@ def outcome(profile):
 
 
 def test_scores_are_means_over_the_other_measured_workloads():
-    guess = pair("d", "x", 3.0, status="predicted")
-    profiles = build([*all_pairs("abcd", ba=0.6, ca=0.3, cb=0.15, cd=0.12, dd=2.0, bc=0.18), guess])
+    profiles = build(all_pairs("abcd", ba=0.6, ca=0.3, cb=0.15, cd=0.12, dd=2.0, bc=0.18))
     assert {name: row["slowdown_caused"] for name, row in profiles.items()} == pytest.approx(
         {"a": 0.3, "b": 0.05, "c": 0.06, "d": 0.04}
     )
     assert outcome(profiles["a"]) == ("noisy", "")
     assert outcome(profiles["d"]) == ("neutral", "single_pairs")
     assert describe_profile(profiles["c"]) == (
-        "noisy and sensitive: slows a typical measured neighbour by 6 %;"
-        " a typical measured neighbour slows it by 19 %"
+        "noisy and sensitive: slows an average neighbour by 6 %; an average neighbour slows it by 19 %"
     )
 
 
-def test_a_predicted_pair_counts_with_its_probability_times_a_typical_slowdown():
-    profiles = build(
-        [pair("a", "b", 0.4), pair("b", "c", 0.0), pair("a", "c", 0.0, status="predicted", probability=0.4)]
-    )
-    assert profiles["a"]["slowdown_suffered"] == pytest.approx((0.4 + 0.4 * 0.4) / 2)
-    assert outcome(profiles["c"]) == ("unknown", "inconclusive")
+FACTORS = {"a": factors(0.3, 0.0), "b": factors(0.0, 3.0), "c": factors(0.0, 0.1), "d": factors(0.1, 0.9, width=0.9)}
+
+
+def test_a_pair_that_never_met_counts_with_the_product_of_its_factors():
+    profiles = build([pair("a", "b", 0.6, status="predicted")], fits=FACTORS)
+    assert profiles["a"]["slowdown_suffered"] == pytest.approx((0.6 + 0.3 * 0.1 + 0.3 * 0.9) / 3)
+    assert profiles["b"]["slowdown_caused"] == pytest.approx((0.6 + 0.0 + 0.1 * 3.0) / 3)
+
+
+def test_factors_give_classes_without_a_found_pair_unless_their_intervals_are_wide():
+    classes = {name: row["interference_class"] for name, row in build([], fits=FACTORS).items()}
+    assert classes == {"a": "sensitive", "b": "noisy", "c": "neutral", "d": "unknown"}
+
+
+def test_factors_accuse_nobody_if_the_nodes_may_be_full():
+    profiles = build([], fits=FACTORS, may_be_full=True)
+    assert [profiles[name]["interference_class"] for name in "ab"] == ["unknown", "unknown"]
 
 
 def test_weak_evidence_neither_accuses_nor_clears():
@@ -188,6 +215,6 @@ def test_reports_the_cross_validated_accuracy():
     pairs, usage = build_cluster([4, 1, *np.tile([1, 4], 19)])
     functions = [{"function": name, "node_type": "", **amounts} for name, amounts in usage.items()]
     _, skill = build_interference_profiles(
-        table("pairs", pairs), table("window_pairs", ()), table("functions", functions)
+        table("pairs", pairs), table("window_pairs", ()), table("functions", functions), fits_table({})
     )
     assert re.findall(r"95 % for (\w+) \(tested on 40 ", describe_classifier(skill)) == ["noisy", "sensitive"]

@@ -5,11 +5,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from benchmarks.simulation.pair_matrices import estimate_pairs, to_dense, to_predictions
-from featurestore.functions.pairs import classify
-from featurestore.functions.pairs.posterior import fit_posterior
+from benchmarks.simulation.pair_matrices import estimate_pairs, to_dense
 from featurestore.functions.regression.victim_fit import fit_victim
-from featurestore.functions.types import EstimatorOptions, PairPredictions, VictimFit, to_sparse_fit
+from featurestore.functions.types import EstimatorOptions, VictimFit, to_sparse_fit
 from featurestore.records.verdicts import PairStatus
 from tests.support.strict_warnings import warnings_as_errors
 from tests.support.victim_designs import make_design, random_exposures, slowdown_factor
@@ -36,17 +34,20 @@ def make_fit(victim, slowdown, se, overlaps, placebo=None, placebo_se=None):
         columns=columns,
         log_slowdown=np.log1p(slowdown[columns]),
         precision=np.diag((growth / se[columns]) ** 2),
+        prior_precision=np.zeros(len(columns)),
         inflation=np.ones(len(slowdown)),
     )
 
 
-def classify_dense(fits, *args, **kwargs):
+def classify_dense(fits, *args):
     """Classify the pairs, and return a row for every pair of functions."""
-    return to_dense(classify.classify_pairs(fits, *args, **kwargs), len(fits[0].slowdown))
+    return to_dense(estimate_pairs(fits, *args), len(fits))
 
 
-def estimate_dense(fits, *args):
-    return to_dense(estimate_pairs(fits, *args), len(fits[0].slowdown) if fits else 0)
+def harmful_cluster(victim_zero, se, overlaps):
+    """Build fits of eight functions that all slow each other down by 40 %, except for the given row of the first."""
+    others = [make_fit(victim, [0.4] * 8, [0.02] * 8, [200] * 8) for victim in range(1, 8)]
+    return [make_fit(0, victim_zero, se, overlaps), *others]
 
 
 def row(table, victim, aggressor):
@@ -56,21 +57,12 @@ def row(table, victim, aggressor):
 
 def test_inseparable_aggressors_are_unknown_despite_a_prediction():
     """If two aggressors always ran together, a prediction does not say how they share the effect."""
-    nothing = [NAN, NAN, NAN]
-    fits = [
-        make_fit(0, nothing, nothing, [0, 200, 20]),
-        make_fit(1, [0.0, 0.02, NAN], [0.03, 0.03, NAN], [150, 150, 0]),
-        replace(make_fit(2, nothing, nothing, [200, 0, 0]), reason="constant duration"),
-    ]
-    table = classify_dense(fits, prior=to_predictions(np.full((3, 3), 0.95)))
+    table = classify_dense(harmful_cluster([NAN, NAN, *[0.4] * 6], [NAN, NAN, *[0.02] * 6], [0, 200, *[200] * 6]))
     inseparable = row(table, 0, 1)
     assert table.status[inseparable] == PairStatus.UNKNOWN
     assert np.isnan(
         [table.probability[inseparable], table.slowdown[inseparable], table.low[inseparable], table.high[inseparable]]
     ).all()
-    for sparse_pair in (row(table, 0, 2), row(table, 0, 0), row(table, 1, 2), row(table, 2, 0)):
-        assert table.status[sparse_pair] == PairStatus.PREDICTED
-        assert table.probability[sparse_pair] > 0.5
 
 
 def test_interfering_harmless_and_rarely_seen_pairs():
@@ -88,7 +80,7 @@ def test_interfering_harmless_and_rarely_seen_pairs():
     assert table.status[harmless] == PairStatus.OBSERVED
     assert table.probability[harmless] < 0.05
     assert not table.discovered[harmless]
-    assert table.status[sparse_pair] == PairStatus.UNKNOWN
+    assert table.status[sparse_pair] == PairStatus.UNKNOWN  # The aggressor has too few overlaps with anybody.
     assert np.isnan(
         [table.probability[sparse_pair], table.slowdown[sparse_pair], table.low[sparse_pair], table.high[sparse_pair]]
     ).all()
@@ -105,35 +97,21 @@ def test_slowdown_below_the_minimum_effect_is_not_interference():
     assert not table.discovered[row(table, 0, 0)]
 
 
-def test_prediction_applies_until_there_is_enough_data():
-    fits = [make_fit(0, [0.0, NAN], [0.02, NAN], [300, 0]), make_fit(1, [NAN, NAN], [NAN, NAN], [0, 0])]
-    prior = to_predictions(np.array([[0.9, 0.9], [0.05, NAN]]))
-    table = classify_dense(fits, prior=prior)
+@pytest.mark.parametrize(("se", "expected"), [(5.0, 0.4), (0.005, 0.3)])
+def test_a_rare_pair_gets_the_product_unless_its_own_runs_are_precise(se, expected):
+    rng = np.random.default_rng(0)
+    truth = 0.4 * rng.lognormal(-0.045, 0.3, (30, 30))
+    errors = np.full((30, 30), 0.01)
+    truth[0, 1], errors[0, 1] = 0.3, se
+    table = classify_dense([make_fit(victim, truth[victim], errors[victim], [5] * 30) for victim in range(30)])
+    assert table.slowdown[row(table, 0, 1)] == pytest.approx(expected, abs=0.05)
     assert table.status[row(table, 0, 1)] == PairStatus.PREDICTED
-    assert table.probability[row(table, 0, 1)] > 0.5
-    assert table.status[row(table, 1, 0)] == PairStatus.PREDICTED
-    assert table.probability[row(table, 1, 0)] < 0.2
-    assert table.status[row(table, 1, 1)] == PairStatus.UNKNOWN
-    assert table.status[row(table, 0, 0)] == PairStatus.OBSERVED
-    assert table.probability[row(table, 0, 0)] < 0.2
+    assert set(table.verdict) == {"unknown"}
 
 
 def test_prediction_does_not_accuse_a_pair_against_its_own_data():
-    fits = [make_fit(0, [NAN, -0.05], [NAN, 0.14], [0, 50]), make_fit(1, [NAN, NAN], [NAN, NAN], [0, 0])]
-    table = classify_dense(fits, prior=to_predictions(np.full((2, 2), 0.999)))
+    table = classify_dense(harmful_cluster([NAN, -0.05, *[0.4] * 6], [NAN, 0.14, *[0.02] * 6], [0, 50, *[200] * 6]))
     assert table.probability[row(table, 0, 1)] < 0.9 < table.probability[row(table, 1, 0)]
-
-
-def test_unseen_pairs_get_slightly_higher_odds():
-    """The odds are those of the prior, rescaled to the fitted share and multiplied by exp(0.2)."""
-    seen = [make_fit(0, [NAN, 0.8, 0.0, 0.0], [NAN, 0.05, 0.02, 0.02], [0, 300, 300, 300])]
-    fits = seen + [make_fit(victim, [NAN] * 4, [NAN] * 4, [0] * 4) for victim in (1, 2, 3)]
-    prior = to_predictions(np.full((4, 4), 0.3))
-    posterior = fit_posterior(fits, EstimatorOptions(), prior)
-    table = classify_dense(fits, EstimatorOptions(), prior, cached=posterior)
-    rescaled = posterior.mixture.rescale_prior(np.array([0.3]))[0]
-    probability = table.probability[row(table, 2, 1)]
-    assert probability / (1 - probability) == pytest.approx(np.exp(0.2) * rescaled / (1 - rescaled), rel=1e-6)
 
 
 def test_an_effect_that_the_placebo_explains_is_a_shared_cause():
@@ -164,14 +142,13 @@ def test_bias_common_to_all_of_a_victims_estimates_is_not_interference():
 
 def test_no_functions_give_an_empty_table():
     with warnings_as_errors():
-        table = estimate_dense([])
+        table = classify_dense([])
     assert table.status == []
     assert len(table.victim) == len(table.probability) == 0
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("profiles", [None, np.full((40, 4), NAN), np.zeros((40, 0))])
-def test_functions_that_ran_once_stay_unknown(profiles):
+def test_functions_that_ran_once_stay_unknown():
     """Of 40 functions, 36 ran once. They cause no warning and get no estimate."""
     rng = np.random.default_rng(1)
     fits = []
@@ -185,7 +162,7 @@ def test_functions_that_ran_once_stay_unknown(profiles):
         fits.append((times, exposure, victim))
     with warnings_as_errors():
         victim_fits = [fit_victim(make_design(t, e, victim=v)) for t, e, v in fits]
-        table = estimate_dense(victim_fits, profiles)
+        table = classify_dense(victim_fits)
     assert table.status[row(table, 0, 1)] == PairStatus.OBSERVED
     assert table.probability[row(table, 0, 1)] > 0.95
     rare = (table.victim >= 4) | (table.aggressor >= 4)
@@ -199,7 +176,7 @@ def test_collinear_aggressors_are_not_blamed_with_confidence():
     exposure = np.hstack([np.zeros((800, 1)), pair, pair])
     times = slowdown_factor(pair, [0.5]) * np.exp(rng.normal(0, 0.2, 800))
     fits = [fit_victim(make_design(times, exposure)), *(make_fit(v, [NAN] * 3, [NAN] * 3, [0] * 3) for v in (1, 2))]
-    table = estimate_dense(fits)
+    table = classify_dense(fits)
     for aggressor in (1, 2):
         at = row(table, 0, aggressor)
         assert table.status[at] == PairStatus.UNKNOWN or table.probability[at] < 0.9
@@ -208,18 +185,6 @@ def test_collinear_aggressors_are_not_blamed_with_confidence():
 def test_too_few_overlaps_give_unknown():
     fits = [make_fit(0, [0.8], [0.05], [200])]
     assert classify_dense(fits, replace(EstimatorOptions(), min_overlaps=500)).status == [PairStatus.UNKNOWN]
-
-
-def test_cached_posterior_is_reused_only_for_the_same_estimates():
-    fits = [make_fit(victim, [NAN, 0.4, 0.02], [NAN, 0.05, 0.03], [0, 200, 200]) for victim in range(3)]
-    posterior = fit_posterior(fits, EstimatorOptions())
-    assert fit_posterior(fits, EstimatorOptions(), None, posterior) is posterior
-    others = [replace(fits[0], log_slowdown=fits[0].log_slowdown + 0.2), *fits[1:]]
-    with_cache, without_cache = classify_dense(others, cached=posterior), classify_dense(others)
-    assert with_cache.probability.tolist() == pytest.approx(
-        without_cache.probability.tolist(), rel=1e-12, nan_ok=True
-    )
-    assert with_cache.slowdown.tolist() != pytest.approx(classify_dense(fits).slowdown.tolist(), nan_ok=True)
 
 
 def sparse_fits(functions, overlapped):
@@ -238,7 +203,7 @@ def sparse_fits(functions, overlapped):
 def test_idle_functions_do_not_change_other_pairs():
     """Adding 270 idle functions to 30 active ones gives the same table."""
     fits = sparse_fits(30, 8)
-    few = classify.classify_pairs(fits)
+    few = estimate_pairs(fits)
     assert set(zip(few.victim.tolist(), few.aggressor.tolist(), strict=True)) == {
         (fit.victim, int(aggressor)) for fit in fits for aggressor in np.flatnonzero(fit.effective_overlaps)
     }
@@ -250,42 +215,10 @@ def test_idle_functions_do_not_change_other_pairs():
         for fit in fits
     ]  # fmt: skip
     wide += [make_fit(victim, *np.full((2, 300), NAN), np.zeros(300)) for victim in range(30, 300)]
-    many = classify.classify_pairs(wide)
+    many = estimate_pairs(wide)
     for name in ("victim", "aggressor", "probability", "slowdown", "low", "high", "effective_overlaps"):
-        np.testing.assert_array_equal(getattr(few, name), getattr(many, name))
+        np.testing.assert_allclose(getattr(few, name), getattr(many, name), rtol=1e-9)
     assert many.status == few.status
-
-
-def test_predicted_pairs_are_merged_in_order():
-    fits = sparse_fits(12, 3)
-    probability = np.full((4, 4), 0.3)
-    probability[1, 2] = NAN
-    functions = np.array([2, 5, 7, 11])
-    prior = PairPredictions(functions, probability)
-    table = classify.classify_pairs(fits, prior=prior)
-    dense = np.full((12, 12), NAN)
-    dense[np.ix_(functions, functions)] = probability
-    dense_table = classify.classify_pairs(fits, prior=to_predictions(dense))
-    overlapped = {(fit.victim, int(b)) for fit in fits for b in np.flatnonzero(fit.effective_overlaps)}
-    predicted = {(int(a), int(b)) for a in functions for b in functions if (a, b) != (5, 7)}
-    assert list(zip(table.victim.tolist(), table.aggressor.tolist(), strict=True)) == sorted(overlapped | predicted)
-    np.testing.assert_array_equal(table.probability, dense_table.probability)
-    assert table.status == dense_table.status
-    for at in np.flatnonzero(table.effective_overlaps == 0):
-        assert table.status[at] == PairStatus.PREDICTED
-
-
-def test_predictions_can_be_restricted_to_some_functions():
-    predictions = PairPredictions(np.array([1, 4, 6]), np.arange(9.0).reshape(3, 3) / 10)
-    restricted = predictions.restrict_to(np.array([True, True, True, True, False, True, True]))
-    pairs = (np.array([1, 6, 1, 4, 6]), np.array([6, 1, 4, 6, 2]))
-    np.testing.assert_array_equal(restricted.lookup(*pairs), [0.2, 0.6, NAN, NAN, NAN])
-    assert set(zip(*(codes.tolist() for codes in restricted.pairs()), strict=True)) == {
-        (1, 1),
-        (1, 6),
-        (6, 1),
-        (6, 6),
-    }
 
 
 def test_sparse_fit_keeps_only_the_co_runners():

@@ -84,7 +84,7 @@ def simulate_pairs(count, share, seed):
 
 def test_fit_recovers_the_true_mixture():
     _, _, estimate, error = simulate_pairs(6000, 0.15, 1)
-    fitted = fit_mixture(estimate, error, 0.05, np.full(6000, 0.12))
+    fitted = fit_mixture(estimate, error, 0.05)
     assert fitted.share == pytest.approx(0.15, abs=0.02)
     median = np.exp(np.sum(fitted.interfering * np.log(np.maximum(GRID, 1e-9))))
     assert median == pytest.approx(0.25, rel=0.1)
@@ -92,7 +92,7 @@ def test_fit_recovers_the_true_mixture():
 
 def test_probabilities_and_intervals_are_calibrated():
     slowdown, interferes, estimate, error = simulate_pairs(6000, 0.15, 2)
-    fitted = fit_mixture(estimate, error, 0.05, np.full(6000, 0.12))
+    fitted = fit_mixture(estimate, error, 0.05)
     probability, _, low, high = summarize_posterior(fitted, estimate, error, np.full(6000, fitted.share), 0.9)
     for first, last in ((0.0, 0.1), (0.1, 0.5), (0.5, 0.9), (0.9, 1.01)):
         chosen = (probability >= first) & (probability < last)
@@ -103,7 +103,7 @@ def test_probabilities_and_intervals_are_calibrated():
 
 def test_understated_errors_are_widened():
     rng = np.random.default_rng(3)
-    fitted = fit_mixture(rng.normal(0, 0.08, 2000), np.full(2000, 0.05), 0.05, np.full(2000, 0.12))
+    fitted = fit_mixture(rng.normal(0, 0.08, 2000), np.full(2000, 0.05), 0.05)
     assert fitted.error_scale == pytest.approx(np.sqrt(0.08**2 - SYSTEMATIC_ERROR**2) / 0.05, abs=0.15)
 
 

@@ -61,11 +61,11 @@ def test_marginalize_matches_the_reference():
 
 
 def test_em_finds_the_share_with_the_highest_penalised_likelihood():
-    estimate, error, probability = random_pairs(60)
-    fitted = mixture.fit_mixture(estimate, error, MIN_EFFECT, probability, error_scale=1.0)
+    estimate, error, _ = random_pairs(60)
+    fitted = mixture.fit_mixture(estimate, error, MIN_EFFECT, error_scale=1.0)
 
     def cost(shift):
-        prior = special.expit(special.logit(probability) + shift)
+        prior = np.full(60, special.expit(special.logit(TYPICAL_SHARE) + shift))
         return shift**2 / 2 - mixture.log_marginal_likelihood(fitted, estimate, error, prior)
 
     best_shift = optimize.minimize_scalar(cost).x

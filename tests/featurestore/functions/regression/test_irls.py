@@ -30,7 +30,7 @@ def make_problem(log_duration, exposure, covariates=None, cold=None, random_effe
 def fit(problem, cluster_size, **options):
     """Fit a problem whose error clusters are consecutive rows."""
     cluster = np.arange(len(problem.log_duration)) // cluster_size
-    return fit_regression(problem, cluster, cluster % 2, EstimatorOptions(**options))
+    return fit_regression(problem, cluster, EstimatorOptions(**options))
 
 
 def huber_loss(residual, threshold):

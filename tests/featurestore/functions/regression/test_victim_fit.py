@@ -156,13 +156,13 @@ def test_insufficient_data_gives_a_reason_and_no_estimates(case, design, reason)
     assert np.isnan(fit.se).all()
 
 
-@pytest.mark.parametrize(
-    ("overlaps", "pooled", "reason"), [(29, False, "too few overlaps"), (30, False, ""), (29, True, "")]
-)
-def test_a_fit_is_skipped_only_if_it_can_add_to_no_verdict(overlaps, pooled, reason):
+def test_co_runners_that_each_met_the_victim_once_are_estimated_together():
     exposure = np.zeros((200, 500))
-    exposure[: 2 * overlaps : 2, 1] = 1.0
-    assert fit_victim(make_design(NOISE, exposure), EstimatorOptions(pooled=pooled)).reason == reason
+    exposure[np.random.default_rng(0).permutation(200)[:100], np.arange(1, 101)] = 1.0
+    fit = fit_victim(make_design(NOISE * (1 + 0.5 * exposure.sum(axis=1)), exposure))
+    slowdown, error = fit.others
+    assert len(fit.columns) == 0
+    assert abs(slowdown - 0.5) < 3 * error < 0.25
 
 
 @pytest.mark.parametrize(
