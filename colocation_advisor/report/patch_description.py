@@ -20,7 +20,7 @@ def describe_changes(findings: Findings, action: Action, changes: Sequence[Chang
     problems = _list_problems(findings, action, workloads)
     managers = join_names(change.manager for change in changes if change.manager)
 
-    # The plans that earlier versions stored have no edits.
+    # A stored plan can lack the edits.
     lines = [f"{subject}: change the {fields}" if edits else action.title, ""]
     for problem in problems:
         further_victims = [names.get(name, name) for name in workloads if name in problem.victims[1:]]

@@ -106,7 +106,7 @@ def pool_overlaps(rows: pd.DataFrame, groups: PairGroups, scale: Floats, weight:
     pairs = rows.groupby(KEY)
     pooled = pairs[["shared_windows", "shared_minutes"]].sum()
     pooled["is_used"] = pairs["is_used"].any()
-    # The slices of earlier builds lack the columns on incidents.
+    # A stored slice can lack the columns on incidents.
     variation = rows.reindex(columns=["variation", "incident_variation", "crowded_variation"]).fillna(0.0)
     in_all, in_incidents, in_crowds = groups.sum(variation.to_numpy() * scale[:, None] ** 2).T
     pooled["rose_in_incidents"] = in_incidents > in_all / 2

@@ -77,7 +77,7 @@ class Cluster:
     def reply(self, request: ReceivedRequest) -> Reply:
         self.requests.append(request)
         path = request.path.removeprefix(PROXY)
-        if path.startswith(("/api/v1/query", "/api/v1/label/")):
+        if path.startswith(("/api/v1/query", "/api/v1/label/", "/api/v1/series")):
             with urllib.request.urlopen(f"{self.prometheus}{path}?{urlencode(request.query)}") as response:
                 return Reply(response.read())
         plural = path.rpartition("/")[2]
@@ -362,3 +362,29 @@ def test_doctor_says_what_can_be_learned(
     assert (verdicts["latency"], verdicts["cpu pressure"]) == (latency, pressure)
     assert (findings[-1].check, findings[-1].verdict != "failed") == ("verdict", can_learn)
     assert findings[-1].fix
+
+
+def test_exporters_in_default_stop_a_scan_and_fail_a_collection_until_they_are_trusted(
+    cluster: Cluster, options: ScanOptions, tmp_path: Path
+) -> None:
+    history = tmp_path / "history.txt"
+    write_history(history)
+    target = 'job="node-exporter",instance="10.0.0.1:9100",namespace="default",pod="exporter",node="n1"'
+    exporter = "".join(
+        f"{metric}{{{target}}} 1 {START.timestamp() + offset}\n"
+        for metric in ("up", "node_memory_MemTotal_bytes", "node_memory_MemAvailable_bytes", "node_cpu_seconds_total")
+        for offset in range(0, LENGTH_S, 15)
+    )
+    history.write_text(exporter + history.read_text())
+
+    def collect_windows(extra: str) -> collect.CollectionResult:
+        [result] = collect.run(_settings(cluster, tmp_path, extra), now=lambda: END, only=["windows"])
+        return result
+
+    with start_prometheus(history) as cluster.prometheus:
+        with pytest.raises(BadInput, match="--monitoring-namespace default"):
+            read_history(options)
+        assert read_history(replace(options, monitoring_namespaces=("default",))).windows
+        untrusted = collect_windows("")
+        assert untrusted.outcome != "ok" and "prometheus.monitoring_namespaces" in untrusted.message
+        assert collect_windows('monitoring_namespaces = ["default"]').outcome == "ok"
