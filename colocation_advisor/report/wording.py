@@ -39,8 +39,8 @@ from pipeline.workload_names import NAME_IN_TEXT, replace_names
 
 CROWDING_HELP: Final = "Crowding is the combined load of many pods, of which none is to blame alone."
 HARM_HELP: Final = (
-    'A harm of "8 → 28 ms for 13 % of requests" means that 13 % of the requests ran next to the busy culprit, and'
-    " took 28 ms on average instead of 8 ms. The total delay adds up the extra time of all requests."
+    'A harm of "8 → 28 ms for 12 min" means that the affected requests took 28 ms on average instead of 8 ms, for'
+    " 12 minutes in all. The total delay adds up the extra time of all requests, also in milder minutes."
 )
 SLOW_REQUESTS_HELP: Final = "Slow means above a fixed latency, which a few percent of requests usually exceed."
 

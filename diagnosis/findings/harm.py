@@ -42,7 +42,7 @@ _TOTALS: Final = ["requests", "latency_s", "pod_s"]
 
 
 def summarize_harm(loss: pa.Table) -> dict[Subject, Harm]:
-    """Sum rows of `HOURLY_LOSS` for each finding, including those that lost nothing."""
+    """Sum rows of `HOURLY_LOSS` for each finding, also if it lost nothing. `rate_harm` adds the latencies."""
     traffic = to_frame(
         loss.select(["cause", "victim", *_TOTALS]).filter(pc.field("cause") == Remainder.TRAFFIC.value)
     )
@@ -71,18 +71,13 @@ def summarize_harm(loss: pa.Table) -> dict[Subject, Harm]:
 
     harms = rows.groupby(subject)[_LOSSES].sum(min_count=1)
     harms["last_seen"] = rows.groupby(subject)["last_seen"].max()
-    # Noise in the other hours can outweigh a short delay. The two latencies then do not describe that delay.
-    is_faster = affected["affected_latency_s"] <= affected["usual_latency_s"]
-    requests = affected["affected_requests"].where((harms["request_s"] > 0) & ~is_faster)
-    harms["usual_latency_s"] = affected["usual_latency_s"] / requests
-    harms["latency_s"] = affected["affected_latency_s"] / requests
-    harms["request_share"] = (requests / totals["requests"]).clip(upper=1.0)
     harms["latency_share"] = harms["request_s"] / totals["latency_s"]
     pod_s = affected["affected_pod_s"].where(harms["wait_s"] > 0)
     harms["usual_wait"] = affected["usual_wait_s"].fillna(0.0) / pod_s
     harms["wait"] = affected["affected_wait_s"] / pod_s
     harms["time_share"] = pod_s / totals["pod_s"]
-    slower = harms["latency_s"] / harms["usual_latency_s"] - 1
+    slower = affected["affected_latency_s"] / affected["usual_latency_s"] - 1
+    slower = slower.where((harms["request_s"] > 0) & (slower > 0))
     stretch = affected["weighted_slowdown"] / affected["slowdown_weight"]
     harms["slowdown"] = slower.fillna(stretch.where(pod_s.notna()))
     return dict(zip(subjects, msgspec.convert(to_records(harms), list[Harm]), strict=True))

@@ -199,7 +199,7 @@ def judge(case: Case) -> Finding:
         may_alert=_decide(case, "may_alert"),
         obstacle=_decide(case, "obstacle") or case.obstacle,
         change=proof.change if proof else None,
-        receipt=write_receipt(proof, finding.victim) if proof and case.is_fixed else None,
+        receipt=write_receipt(proof, finding.victim, finding.harm.latency_s) if proof and case.is_fixed else None,
     )
 
 
@@ -213,8 +213,15 @@ def rate_period(findings: Findings, ratings: Mapping[str, Rating]) -> Findings:
 
 
 def _rate(case: Case) -> Finding:
+    harm = case.finding.harm
+    if slowdown := case.rating.own:
+        harm = replace(harm, seconds=slowdown.seconds, request_share=slowdown.request_share)
+        if slowdown.latency_s:
+            usual_s, slowed_s = slowdown.latency_s
+            harm = replace(harm, usual_latency_s=usual_s, latency_s=slowed_s, slowdown=slowed_s / usual_s - 1)
     return replace(
         case.finding,
+        harm=harm,
         impact=case.rating.impact,
         worst_times=case.rating.worst_times,
         severity=_decide(case, "severity"),

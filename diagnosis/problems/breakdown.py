@@ -4,6 +4,7 @@
 to a finding, so that the answer has the same problems and fixes as the list, and words the result.
 """
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import datetime
@@ -15,7 +16,7 @@ import pyarrow.compute as pc
 from msgspec import convert
 from msgspec.structs import replace
 
-from diagnosis.findings.harm import add_harm
+from diagnosis.findings.harm import add_harm, summarize_harm
 from diagnosis.findings.ranking import omit_kinds, shorten_names
 from diagnosis.harm.impact import is_only_estimated
 from diagnosis.harm.loss_rows import cut_loss, index_subjects, select_causes
@@ -90,7 +91,16 @@ _SETTLING_METRIC: Final = (
 #: The answer names each cause with this share of the delay.
 _MIN_NAMED_SHARE: Final = 0.2
 #: The columns that `MeasuredRange.tabulate` replaces.
-_REQUEST_TIMES: Final = ["request_s", "affected_requests", "affected_latency_s", "usual_latency_s"]
+_MEASURED_AGAIN: Final = (
+    "request_s",
+    "affected_requests",
+    "affected_latency_s",
+    "usual_latency_s",
+    "requests",
+    "latency_s",
+    "pod_s",
+)
+_DELAY_FIGURES: Final = ("last_seen", "request_s", "seconds", "usual_latency_s", "latency_s", "slowdown")
 
 
 def explain_range(
@@ -111,17 +121,20 @@ def explain_range(
     incidents = select_victims(findings.incidents, lambda name: name == workload)
     rows = _cut_loss(loss, incidents, measured)
     own = {name: each for name, each in in_list.items() if each.victim == workload}
+    contained = _select_contained(list(own.values()), rows)
     if measured.mean_s is not None:
         shares, of_shares = _find_findings(measured, in_list)
         own |= of_shares
+        rows = rows[rows["source"] != SERVICES].assign(**dict.fromkeys(_MEASURED_AGAIN, float("nan")))
         rows = pd.concat([rows, shares], ignore_index=True)
     hours = Period(min(period.since, measured.measured.since), period.until)
     rated = add_harm(findings.with_causes(list(own.values())), to_loss_table(rows), hours)
     steady_costs = measured.measure_steady_costs()
     steady = {each.id for each in in_list.values() if is_only_estimated(each) and not _had_parted(each, period)}
     steady |= {each.id for each in in_list.values() if each.subject in steady_costs and each.slowdown is not None}
-    harmful = [each for each in rated.all_causes if _has_harm(each.harm, measured) or each.id in steady]
-    harmful = [_limit_duration(_limit_rating(each, own[each.id]), measured) for each in harmful]
+    causes = [_limit_duration(_limit_rating(each, own[each.id]), measured) for each in rated.all_causes]
+    causes = [_copy_delay(each, contained[each.id]) if each.id in contained else each for each in causes]
+    harmful = [each for each in causes if _has_harm(each.harm, measured) or each.id in steady]
     answer = replace(
         rated.with_causes(harmful),
         workload=workload,
@@ -271,27 +284,47 @@ def _limit_rating(finding: Finding, in_list: Finding) -> Finding:
 
 def _limit_duration(finding: Finding, measured: MeasuredRange) -> Finding:
     """Let no harm outlast the range, which can cut its first and its last minute."""
-    times = finding.worst_times
-    if times is None or times.seconds is None:
-        return finding
-    lengths_s = [(each.until - each.since).total_seconds() for each in (measured.period, measured.measured)]
-    return replace(finding, worst_times=replace(times, seconds=min(times.seconds, *lengths_s)))
+    length_s = min((each.until - each.since).total_seconds() for each in (measured.period, measured.measured))
+    if (finding.harm.seconds or 0.0) > length_s:
+        finding = replace(finding, harm=replace(finding.harm, seconds=length_s))
+    if finding.worst_times and (finding.worst_times.seconds or 0.0) > length_s:
+        finding = replace(finding, worst_times=replace(finding.worst_times, seconds=length_s))
+    return finding
 
 
 def _cut_loss(loss: pa.Table, incidents: Sequence[Incident], measured: MeasuredRange) -> pd.DataFrame:
-    """Return the workload's part of `HOURLY_LOSS` in the range, without what was measured for the range itself."""
+    """Return the workload's part of `HOURLY_LOSS` in the range."""
     loss = loss.filter(pc.field("victim") == measured.workload)
     # The snapshot has the hourly loss of old incidents for longer than their records.
     if incidents:
         is_recorded = pc.field("hour") >= floor_hour(incidents[0].start)
         loss = loss.filter((pc.field("source") != incident_loss.SOURCE) | ~is_recorded)
     exact = to_frame(incident_loss.tabulate_loss(incidents, measured.period.since, measured.period.until))
-    rows = pd.concat([cut_loss(loss, measured.measured), exact], ignore_index=True)
-    if measured.mean_s is None:
-        return rows
-    rows = rows[rows["source"] != SERVICES].copy()
-    rows[[*_REQUEST_TIMES, "requests", "latency_s", "pod_s"]] = float("nan")
-    return rows
+    return pd.concat([cut_loss(loss, measured.measured), exact], ignore_index=True)
+
+
+def _select_contained(listed: Sequence[Finding], rows: pd.DataFrame) -> dict[str, Finding]:
+    """Return by ID the listed findings of the problems whose whole delay is in some rows of `HOURLY_LOSS`."""
+    harms = summarize_harm(to_loss_table(rows))
+    listed = [each for each in listed if each.request_s and not each.is_background]
+    inside = _sum_by_problem([replace(each, request_s=harms.get(each.subject, Harm()).request_s) for each in listed])
+    totals = _sum_by_problem(listed)
+    is_whole = {name: math.isclose(inside[name], total_s, rel_tol=0.01) for name, total_s in totals.items()}
+    return {each.id: each for each in listed if is_whole[each.problem_id]}
+
+
+def _copy_delay(finding: Finding, listed: Finding) -> Finding:
+    """Give a finding the list's figures, so that all ranges that contain its harm agree with it."""
+    harm = replace(finding.harm, **{name: getattr(listed.harm, name) for name in _DELAY_FIGURES})
+    return replace(
+        finding,
+        harm=harm,
+        request_s=listed.request_s,
+        worst_times=listed.worst_times,
+        impact=listed.impact,
+        severity=listed.severity,
+        is_background=False,
+    )
 
 
 def _find_main_cause(findings: Sequence[Finding], measured: MeasuredRange) -> Finding | None:

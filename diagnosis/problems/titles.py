@@ -210,12 +210,8 @@ def describe_problem_effect(finding: Finding) -> str:
     times = finding.worst_times
     if times is None or finding.is_solved or not harm.has_loss:
         return describe_effect(finding)
-    if times.latency_s and times.seconds and _differ(*times.latency_s):
-        delay = f"{format_duration_change(*times.latency_s)} for {format_duration(times.seconds)}"
-    elif times.seconds and harm.wait and not harm.latency_s:
-        delay = f"{_describe_delay(harm)} for {format_duration(times.seconds)}"
-    else:
-        delay = _describe_delay(harm)
+    usual_s, slowed_s = times.latency_s or (None, None)
+    delay = _describe_delay(replace(harm, seconds=times.seconds, usual_latency_s=usual_s, latency_s=slowed_s))
     if harm.is_disruptive:
         is_large = harm.request_s and (finding.impact or 0.0) >= IMPACT.warning
         return ", ".join([*_list_disruptions(harm), *([delay] if is_large else [])])
@@ -332,12 +328,13 @@ def _name_resource(finding: Finding) -> str:
 def describe_effect(finding: Finding) -> str:
     """Say what a cause did in the period or, if that is not known, what it can do.
 
-    A solved slowdown quotes its proof, because the period's mean can include the time after the fix.
+    A solved slowdown whose harm lies before the period quotes its proof.
     """
     harm = finding.harm
     relief = finding.proof.find_relief(finding.victim) if finding.proof else None
     if finding.is_solved and relief and relief.before.signal is Signal.LATENCY and not harm.is_disruptive:
-        return f"{format_duration(relief.before.value)} of latency before the fix"
+        before = _describe_delay(harm) if harm.latency_s else f"{format_duration(relief.before.value)} of latency"
+        return f"{before} before the fix"
     if finding.slowdown is None and not harm.has_loss:
         return "no incident in this period"
     if not isinstance(finding, NoisyNeighbour):
@@ -350,7 +347,7 @@ def describe_effect(finding: Finding) -> str:
 
 
 def describe_harm(harm: Harm) -> str:
-    """Say what a victim lost: "OOM-killed 3 times", "8 → 28 ms for 13 % of requests"."""
+    """Say what a victim lost: "OOM-killed 3 times", "8 → 28 ms for 12 min"."""
     return ", ".join(filter(None, [*_list_disruptions(harm), _describe_delay(harm)])) or "disrupted"
 
 
@@ -369,15 +366,14 @@ def _list_disruptions(harm: Harm) -> Iterator[str]:
 
 
 def _describe_delay(harm: Harm) -> str:
+    duration = f" for {format_duration(harm.seconds)}" if harm.seconds else ""
     # Two latencies that round to the same figure say less than the total.
     if harm.latency_s and harm.usual_latency_s and _differ(harm.usual_latency_s, harm.latency_s):
-        change = format_duration_change(harm.usual_latency_s, harm.latency_s)
-        return (
-            change if harm.request_share is None else f"{change} for {format_share(harm.request_share)} of requests"
-        )
+        share = f" for {format_share(harm.request_share)} of requests" if harm.request_share else ""
+        return format_duration_change(harm.usual_latency_s, harm.latency_s) + (duration or share)
     if harm.wait:
         change = " → ".join(format_two_digits(round(100 * share, 1)) for share in (harm.usual_wait or 0.0, harm.wait))
-        return f"waits {change} % of the time"
+        return f"waits {change} % of the time{duration}"
     if harm.request_s:
         return f"{format_lost(harm.request_s)} of delay over all requests"
     if harm.wait_s:

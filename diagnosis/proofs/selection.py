@@ -24,7 +24,7 @@ from featurestore.records.findings import Dependency, Finding, Findings
 from featurestore.records.hourly_loss import DAY, HOUR, floor_hour
 from featurestore.records.incidents import Incident
 from featurestore.records.memory import Memory
-from featurestore.records.proofs import ChangeKind, FixVerdict, KnownChange, Promise, Proof
+from featurestore.records.proofs import ChangeKind, FixVerdict, KnownChange, Promise, Proof, Reference
 
 #: The most changes that are tested: of the newest deliberate ones, and of the others that follow the last harm.
 _MAX_ATTEMPTS: Final = 3
@@ -82,16 +82,12 @@ class FixTests:
             self._read_traffic,
         )
 
-    def add_references(self, findings: Findings) -> Findings:
-        """Set ``before``, from which a later scan can test a change."""
-        causes = []
-        for finding in findings.all_causes:
-            proof = finding.proof
-            # After a partial fix, the next change is compared with what that has left.
-            since = proof.change.at if proof and proof.verdict is not FixVerdict.TOO_EARLY else None
-            before = None if isinstance(finding, Dependency) else self.build(finding).measure_before(since, None)
-            causes.append(replace(finding, before=before or (proof.before if proof else finding.before)))
-        return findings.with_causes(causes)
+    def measure_reference(self, finding: Finding, proof: Proof | None) -> Reference | None:
+        """Return a finding's ``before``, from which a later scan can test a change."""
+        # After a partial fix, the next change is compared with what that has left.
+        since = proof.change.at if proof and proof.verdict is not FixVerdict.TOO_EARLY else None
+        before = None if isinstance(finding, Dependency) else self.build(finding).measure_before(since, None)
+        return before or (proof.before if proof else finding.before)
 
 
 @dataclass(frozen=True)
@@ -112,14 +108,11 @@ class Prover:
     has_api: bool
     unfelt: Collection[str] = ()
 
-    def add_proofs(self, findings: Findings) -> Findings:
-        """Give the findings their proofs. Inherited delay gets that of its origin."""
-        own = [each for each in findings.all_causes if not (isinstance(each, Dependency) and each.linked_id)]
+    def prove(self, findings: Sequence[Finding]) -> dict[str, Proof | None]:
+        """Return the proof of each finding by ID. Inherited delay gets that of its origin."""
+        own = [each for each in findings if not (isinstance(each, Dependency) and each.linked_id)]
         proofs = {**self.memory.proofs, **{finding.id: self._prove(self.tests.build(finding)) for finding in own}}
-        causes = [
-            replace(each, proof=proofs.get(getattr(each, "linked_id", "") or each.id)) for each in findings.all_causes
-        ]
-        return findings.with_causes(causes)
+        return {each.id: proofs.get(getattr(each, "linked_id", "") or each.id) for each in findings}
 
     def _prove(self, test: FixTest) -> Proof | None:
         """Return the first change that has fixed a finding, or else the last one that was meant to."""

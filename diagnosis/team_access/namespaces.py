@@ -445,7 +445,7 @@ class _TeamView:
             proof = self._show_proof(
                 finding.proof, is_own=own_roles == _ROLES and not isinstance(finding, Dependency)
             )
-            receipt = write_receipt(proof, finding.victim) if finding.receipt else None
+            receipt = write_receipt(proof, finding.victim, finding.harm.latency_s) if finding.receipt else None
             fields |= {"proof": proof, "change": proof.change, "receipt": receipt}
         return type(finding)(**fields)
 

@@ -1,7 +1,9 @@
 """The usual level of a workload's measurements. The list, the alerts and the answer about a range all use it.
 
-It is the median of the means of blocks of time over the last day. Blocks of large harm are left out, so that a long
-slowdown does not become the usual state until it has lasted for a day. Only the workload's own series are read.
+It is the median of the means of blocks of time over the last day, in which only the calm minutes count. A minute
+that stands out from its hour is not calm, so bursts do not raise the level however often they recur. Nor is a block
+of large harm, so a long slowdown does not become the usual state until it has lasted for a day. Only the workload's
+own series are read.
 """
 
 from datetime import timedelta
@@ -20,6 +22,11 @@ REACH: Final = DAY / (1 - IMPACT.usual_quantile)
 #: A history gets the longest of these blocks, in minutes, of which it has enough.
 _BLOCK_LENGTHS: Final = (10, 5, 2, 1)
 _MIN_BLOCKS: Final = 12
+#: A burst is this many standard deviations above the lower quartile of its hour. Noise alone reaches that in one of a
+#: thousand minutes.
+_BURST_SDS: Final = 3.75
+#: The lower quartile of the absolute difference between two standard normal values.
+_QUARTILE_OF_STEPS: Final = 0.45
 
 
 class UsualLevel:
@@ -32,7 +39,8 @@ class UsualLevel:
         count: What it is proportional to, such as the number of requests.
 
     Attributes:
-        is_calm: The minutes outside the blocks of large harm.
+        is_calm: The minutes outside bursts and blocks of large harm.
+        has_large_harm: The minutes of the blocks that were far above the usual level, counting their bursts.
     """
 
     def __init__(self, total: Floats, count: Floats) -> None:
@@ -40,24 +48,24 @@ class UsualLevel:
         self._length = next((each for each in _BLOCK_LENGTHS if span >= _MIN_BLOCKS * each), 1)
         self._quantile = IMPACT.choose_quantile(timedelta(minutes=span))
         self._first_block = int(np.argmax(count > 0)) // self._length
-        means = self._average_blocks(total, count)
-        low = self._find_quantile(means, REACH, IMPACT.usual_quantile)
-        self._is_harm = means > IMPACT.large_factor * low
-        self.is_calm: Mask = np.repeat(~self._is_harm, self._length)
+        is_burst = _flag_bursts(total, count)
+        means = self._average_blocks(total, count, ~is_burst)
+        limit = IMPACT.large_factor * self._find_quantile(means, REACH, IMPACT.usual_quantile)
+        self.is_calm: Mask = ~is_burst & ~np.repeat(means > limit, self._length)
+        self.has_large_harm: Mask = np.repeat(self._average_blocks(total, count, True) > limit, self._length)
 
     def find(self, total: Floats, count: Floats) -> Floats:
         """Return the usual total / count of any measurement in each minute's hour, or 0 if it is unknown."""
         if not total.any():
             return np.zeros(len(total))
-        means = np.where(self._is_harm, np.nan, self._average_blocks(total, count))
-        levels = self._find_quantile(means, DAY, self._quantile)
+        levels = self._find_quantile(self._average_blocks(total, count, self.is_calm), DAY, self._quantile)
         last_known = np.maximum.accumulate(np.arange(len(levels)) * ~np.isnan(levels))
         usual = np.nan_to_num(levels[last_known])
         blocks_per_hour = MINUTES_PER_HOUR // self._length
         return np.repeat(usual[blocks_per_hour - 1 :: blocks_per_hour], MINUTES_PER_HOUR)
 
-    def _average_blocks(self, total: Floats, count: Floats) -> Floats:
-        totals, counts = (each.reshape(-1, self._length).sum(axis=1) for each in (total, count))
+    def _average_blocks(self, total: Floats, count: Floats, is_counted: Mask | bool) -> Floats:
+        totals, counts = ((each * is_counted).reshape(-1, self._length).sum(axis=1) for each in (total, count))
         return np.asarray(totals / np.where(counts > 0, counts, np.nan))
 
     def _find_quantile(self, means: Floats, reach: timedelta, quantile: float) -> Floats:
@@ -67,3 +75,17 @@ class UsualLevel:
         end_of_first_day = min(self._first_block + DAY // block, len(levels)) - 1
         levels[:end_of_first_day] = levels[end_of_first_day]
         return levels
+
+
+def _flag_bursts(total: Floats, count: Floats) -> Mask:
+    """Flag the minutes that are clearly above the calm quarter of their hour. A daily cycle is too slow for that."""
+    is_known = (total > 0) & (count > 0)
+    values = np.full(len(total), np.nan)
+    values[is_known] = np.log(total[is_known] / count[is_known])
+    steps = np.abs(np.diff(values[is_known]))
+    steps = steps[steps > 1e-9]  # The minutes of one window have the same value.
+    noise = np.quantile(steps, 0.25) / _QUARTILE_OF_STEPS if len(steps) >= _MIN_BLOCKS else 0.0
+    hours = np.sort(values.reshape(-1, MINUTES_PER_HOUR))
+    position = (IMPACT.usual_quantile * np.isfinite(hours).sum(axis=1)).astype(np.int64)
+    calm = np.repeat(hours[np.arange(len(hours)), position], MINUTES_PER_HOUR)
+    return np.asarray(values > calm + max(np.log1p(IMPACT.own_cause), _BURST_SDS * noise))

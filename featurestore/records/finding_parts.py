@@ -278,9 +278,10 @@ class Harm(msgspec.Struct, frozen=True, kw_only=True):
         last_seen: The end of the last harm in the period.
         request_s: Extra latency, summed over all requests.
         wait_s: Waiting, summed over all pods.
-        usual_latency_s: The mean latency that the affected requests would have had.
+        seconds: For how long the slowdown was at least half as large as in its worst hour, if minutes are known.
+        usual_latency_s: The usual latency of the requests that were affected in that time.
         latency_s: Their mean latency with this cause.
-        request_share: Their share of the victim's requests.
+        request_share: Their share of the victim's requests in the period.
         latency_share: `request_s` as a share of the latency of all requests.
         usual_wait: The share of the time for which the affected pods would have waited.
         wait: That share with this cause.
@@ -296,6 +297,7 @@ class Harm(msgspec.Struct, frozen=True, kw_only=True):
     evictions: float | None = None
     restarts: float | None = None
     node_losses: float | None = None
+    seconds: float | None = None
     usual_latency_s: float | None = None
     latency_s: float | None = None
     request_share: float | None = None
@@ -317,14 +319,12 @@ class Harm(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WorstTimes(msgspec.Struct, frozen=True, kw_only=True):
-    """The minutes in which a problem slowed a victim down at least half as much as in its worst hour.
-
-    If only a slow replica makes the problem a warning, the minutes and the latency are those of its spell.
+    """The slowdown of a victim by all findings of one problem, measured as that of one finding's `Harm` is.
 
     Attributes:
-        seconds: Their total length, or None if the loss is known only by the hour.
-        latency_s: The mean latency of all replicas without this problem's delay, and with it. None for waiting.
-        remark: What set the severity if the size of the delay did not, as a clause, or "".
+        seconds: For how long it lasted, or None if the loss is known only by the hour.
+        latency_s: The usual and the slowed latency of the affected requests. None for waiting.
+        remark: A clause on what set the severity if the size of the delay did not, or on the affected share, or "".
     """
 
     seconds: float | None

@@ -44,6 +44,7 @@ AFFECTED: Final = [
     "affected_pod_s",
     "affected_wait_s",
     "usual_wait_s",
+    "affected_s",
 ]
 
 
@@ -121,6 +122,7 @@ HOURLY_LOSS: Final = make_schema(
     slowdown=_NUMBER,  # the pair's slowdown as this hour alone shows it; noise can make it negative
     slowdown_error=_NUMBER,  # its standard error
     slowdown_weight=_NUMBER,  # the pod seconds or activations behind it, including claimed ones
+    affected_s=_NUMBER,  # for how long its incidents lasted; other rows count whole ``minutes``
 )
 
 

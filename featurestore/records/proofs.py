@@ -9,6 +9,7 @@ from enum import StrEnum, auto
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from featurestore.records.verdicts import PRESSURES, Signal
 from featurestore.schemas import WINDOW_MIN_EFFECT
@@ -200,9 +201,11 @@ class Receipt(msgspec.Struct, frozen=True):
     remaining: float | None = None
 
 
-def write_receipt(proof: Proof, victim: str) -> Receipt:
-    """Describe a fix for one of the workloads that it has helped."""
+def write_receipt(proof: Proof, victim: str, slowed_s: float | None) -> Receipt:
+    """Describe a fix for one of the workloads that it has helped, given the slowed latency of its finding."""
     relief = proof.find_relief(victim)
+    if relief and slowed_s and relief.before.signal is Signal.LATENCY:
+        relief = Relief(replace(relief.before, value=slowed_s), relief.after)
     sentences = [proof.change.description, proof.reason]
     remaining = None
     if relief:

@@ -1,7 +1,7 @@
 """The one path from evidence to findings and their plan. The scan, the Python API and the service call `assess`.
 
-Each stage reads what the earlier ones have filled in, and changes none of it. The manifests that the plan is made
-from are never stored.
+Each stage returns its own result, and the report joins them. The manifests that the plan is made from are never
+stored.
 """
 
 import dataclasses
@@ -38,6 +38,8 @@ from featurestore.records.findings import CpuLimit, Finding, Findings, NoisyNeig
 from featurestore.records.hourly_loss import RETENTION, REVISED_PERIOD
 from featurestore.records.load_curves import LoadCurve, read_curves
 from featurestore.records.memory import Memory
+from featurestore.records.problems import Alert
+from featurestore.records.proofs import Proof
 from featurestore.store import window_queries
 from featurestore.store.database import Store
 from featurestore.store.workload_peaks import measure_peaks
@@ -138,71 +140,85 @@ def assess(evidence: Evidence, windows: pa.Table, options: AssessmentOptions) ->
     return complete_findings(findings, evidence, windows, dataclasses.replace(options, baseline=baseline))
 
 
-def complete_findings(
-    findings: Findings, evidence: Evidence, windows: pa.Table, options: AssessmentOptions
-) -> Findings:
+def complete_findings(built: Findings, evidence: Evidence, windows: pa.Table, options: AssessmentOptions) -> Findings:
     """Apply the stages of `assess` that follow `build_findings`."""
     earlier = options.baseline or options.previous or Findings()
-    memory = options.memory or Memory.of(earlier)
     loss = select_loss(evidence.loss, evidence.period or _ALL_TIME)
 
-    # Measure the circumstances.
+    # Measure the circumstances, and link the findings that have one cause. They then hold all evidence.
     claims = list_claims(evidence.incidents, _ALL_TIME)
-    history = read_history(findings, mark_windows(windows, claims), options.memory_peaks)
+    history = read_history(built, mark_windows(windows, claims), options.memory_peaks)
     excess = _find_excess(history, evidence.period, options)
-    cluster, api_note = _read_cluster(findings, history, options, has_risks=bool(excess))
+    cluster, api_note = _read_cluster(built, history, options, has_risks=bool(excess))
     nodes = cluster.state.nodes if cluster else ()
-    measured = earlier if options.keeps_measurements else None
-    findings = add_measurements(findings, history, options.functions, nodes, measured)
-
-    # Link the findings that have one cause.
-    unfelt = {name for name, rating in rate_harm(findings.all_causes, loss).items() if rating.level is None}
-    solved = [each for each in (options.previous or Findings()).all_causes if each.is_solved]
-    findings = link_dependencies(findings, unfelt, solved)
-    findings = add_callers_cost(join_findings(findings, evidence.incidents, unfelt, solved))
+    kept = earlier if options.keeps_measurements else None
+    measured = add_measurements(built, history, options.functions, nodes, kept)
+    unfelt = {name for name, rating in rate_harm(measured.all_causes, loss).items() if rating.level is None}
+    findings = _link_findings(measured, evidence, unfelt, options)
 
     # Find the changes, and test them.
     state = describe_state(findings, cluster, history.memory_peaks)
     courses = read_courses(findings.all_causes, evidence.loss, evidence.incidents, evidence.period)
     tests = FixTests(findings, courses, evidence.loss, evidence.incidents, history.measurements)
-    memory = _update_changes(memory, state, history, earlier.until)
-    findings = replace(findings, changes=memory.changes, settings=memory.settings)
+    memory = _update_changes(options.memory or Memory.of(earlier), state, history, earlier.until)
     prover = Prover(tests, memory, partial(known_changes.find_remedy, state), cluster is not None, unfelt)
-    findings = prover.add_proofs(findings)
-    if options.alerting is None:
-        findings = tests.add_references(findings)
+    proofs = prover.prove(findings.all_causes)
 
-    # Decide the status.
-    cases = _list_cases(findings, courses, state, history, evidence, memory, options)
-    findings = add_problems(rank_findings(add_status(findings, cases)))
-    if options.baseline:
-        findings = replace(
-            findings, baseline=baseline_check.compare_scans(options.baseline, findings, tests, history)
-        )
-
-    # Apply the acceptances, and update the alerts.
-    if cluster:
-        read_annotation = partial(_read_accepted, cluster)
-        findings = acceptance.add_acceptances(
-            findings, read_annotation, cluster.state.uid, options.functions, earlier
-        )
-    elif api_note and options.previous:
-        findings = acceptance.keep_acceptances(findings, options.previous)
-    if options.alerting:
-        own = _list_own_culprits(findings, cluster, options.alerting.own_namespace)
-        alerting = dataclasses.replace(options.alerting, measurements=history.measurements)
-        findings = replace(
-            findings, alerts=update_alerts(findings, evidence.incidents, loss, memory.alerts, alerting, own)
-        )
-    options.save_states(replace(findings, chosen_fixes=memory.chosen_fixes))
+    # Decide the status, and join the results into problems.
+    tested = [_add_proof(each, proofs[each.id], tests, options) for each in findings.all_causes]
+    cases = _list_cases(findings.with_causes(tested), courses, state, history, evidence, memory, options)
+    judged = add_problems(rank_findings(add_status(findings, cases)))
+    with_changes = replace(judged, changes=memory.changes, settings=memory.settings)
+    check = options.baseline and baseline_check.compare_scans(options.baseline, with_changes, tests, history)
+    accepted = _apply_acceptances(replace(with_changes, baseline=check), cluster, api_note, options)
+    report = replace(accepted, alerts=_list_alerts(accepted, evidence, loss, history, cluster, memory, options))
+    options.save_states(replace(report, chosen_fixes=memory.chosen_fixes))
 
     # Make the plan.
-    findings = _plan_services(findings, evidence, history, cluster, memory, options)
-    if excess:
-        findings = replace(findings, risks=list_risks(build_state(findings, cluster, history.memory_peaks), excess))
-    if api_note and findings.plan:
-        findings = replace(findings, notes=[api_note, *findings.notes])
-    return link_actions(_plan_functions(findings, options))
+    planned = _plan_services(report, evidence, history, cluster, memory, options)
+    risks = list_risks(build_state(planned, cluster, history.memory_peaks), excess) if excess else planned.risks
+    notes = [api_note, *planned.notes] if api_note and planned.plan else planned.notes
+    return link_actions(_plan_functions(replace(planned, risks=risks, notes=notes), options))
+
+
+def _link_findings(findings: Findings, evidence: Evidence, unfelt: set[str], options: AssessmentOptions) -> Findings:
+    solved = [each for each in (options.previous or Findings()).all_causes if each.is_solved]
+    linked = link_dependencies(findings, unfelt, solved)
+    return add_callers_cost(join_findings(linked, evidence.incidents, unfelt, solved))
+
+
+def _add_proof(finding: Finding, proof: Proof | None, tests: FixTests, options: AssessmentOptions) -> Finding:
+    """A scan also keeps the reference for a later scan. The service has its memory instead."""
+    before = finding.before if options.alerting else tests.measure_reference(finding, proof)
+    return replace(finding, proof=proof, before=before)
+
+
+def _apply_acceptances(
+    findings: Findings, cluster: Cluster | None, api_note: str, options: AssessmentOptions
+) -> Findings:
+    if cluster:
+        read_annotation = partial(_read_accepted, cluster)
+        earlier = options.baseline or options.previous
+        return acceptance.add_acceptances(findings, read_annotation, cluster.state.uid, options.functions, earlier)
+    if api_note and options.previous:
+        return acceptance.keep_acceptances(findings, options.previous)
+    return findings
+
+
+def _list_alerts(
+    findings: Findings,
+    evidence: Evidence,
+    loss: pa.Table,
+    history: History,
+    cluster: Cluster | None,
+    memory: Memory,
+    options: AssessmentOptions,
+) -> list[Alert]:
+    if options.alerting is None:
+        return []
+    own = _list_own_culprits(findings, cluster, options.alerting.own_namespace)
+    alerting = dataclasses.replace(options.alerting, measurements=history.measurements)
+    return update_alerts(findings, evidence.incidents, loss, memory.alerts, alerting, own)
 
 
 def _list_own_culprits(findings: Findings, cluster: Cluster | None, namespace: str) -> set[str]:

@@ -76,6 +76,7 @@ def _split_by_hour(
         yield row | {
             "hour": floor_hour(since),
             "last_seen": until,
+            "affected_s": (until - since).total_seconds(),
             "amounts": main_loss * _share_minutes(since, until),
         }
         since = until

@@ -172,18 +172,17 @@ def test_an_action_begins_with_its_change_and_risk_and_folds_the_rest() -> None:
     assert undo.blocks[-1].text == "kubectl undo"
 
 
-def test_a_solved_slowdown_shows_only_the_latencies_of_its_receipt() -> None:
+def test_a_solved_slowdown_whose_harm_is_before_the_period_quotes_its_proof() -> None:
     receipt = Receipt(UNTIL, "The victim took 27 → 12 ms.")
     levels = [Level(workload=SLOW.victim, signal=Signal.LATENCY, value=each, usual=0.01) for each in (0.027, 0.012)]
     change = KnownChange(kind=ChangeKind.SETTINGS, at=UNTIL)
     proof = Proof(change=change, verdict=FixVerdict.FIXED, reason="", reliefs=[Relief(*levels)])
-    harm = Harm(request_s=9, usual_latency_s=0.010, latency_s=0.021)
+    harm = Harm()
     solved = replace(
         SLOW, harm=harm, slowdown=1.0, state=FindingState.FIXED, needs_action=False, receipt=receipt, proof=proof
     )
     page = render_report(report(findings=[solved]), {}, "")
     assert "27 ms of latency before the fix" in page
-    assert "21 ms" not in page
 
 
 @pytest.mark.parametrize(("calm_s", "status"), [(0, "Still going on"), (30, "Not fixed")])

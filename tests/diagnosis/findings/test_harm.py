@@ -22,7 +22,7 @@ def test_the_hours_after_a_fix_do_not_dilute_the_harm():
     )
     fixed = harmful | {"hour": UNTIL - HOUR, "last_seen": None, "request_s": 0, "wait_s": 0, "latency_s": 28}
     [harm] = summarize_harm(to_loss(harmful, fixed)).values()
-    expected = {"usual_latency_s": 0.008, "latency_s": 0.028, "request_share": 0.125, "latency_share": 20 / 80}
+    expected = {"latency_share": 20 / 80}
     expected |= {"usual_wait": 0.1, "wait": 0.3, "time_share": 0.25, "slowdown": 2.5, "kills": None}
     assert {name: asdict(harm)[name] for name in expected} == pytest.approx(expected)
 

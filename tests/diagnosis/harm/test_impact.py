@@ -1,5 +1,6 @@
 """What is listed and how severe it is, from the loss of each minute. By default, a request takes 100 ms."""
 
+import pandas as pd
 import pyarrow.compute as pc
 import pytest
 from msgspec.structs import replace
@@ -7,7 +8,7 @@ from msgspec.structs import replace
 from diagnosis.findings.harm import add_harm
 from diagnosis.problems.grouping import add_problems
 from featurestore.records.findings import Findings, NoisyNeighbour, OwnLoad, SlowNode, SlowReplica, SlowRollout
-from featurestore.records.hourly_loss import DAY
+from featurestore.records.hourly_loss import DAY, HOUR, to_loss_table
 from featurestore.records.problems import Problem
 from pipeline.records import Period
 from tests.support.minute_loss import MinuteLoss
@@ -159,11 +160,11 @@ def test_a_finding_that_users_know_stays_listed_below_the_thresholds() -> None:
             .slow_down(PAIR, range(-170, -150), 6, share=0.5)
             .slow_down(PAIR, range(-120, -60), 1.05)
             .slow_down(PAIR, range(-30, -20), 6, share=0.5),
-            "100 → 350 ms for 30 min.",
+            "100 → 600 ms for 30 min (50 % of its requests in that time).",
         ),
         (
             MinuteLoss().slow_down(PAIR, range(-100, -95), 3, share=1 / 40),
-            "100 → 300 ms for 5 min (only on some replicas, but a warning for those).",
+            "100 → 300 ms for 5 min (2 % of its requests in that time).",
         ),
         (
             MinuteLoss(usual_s=0.001).slow_down(PAIR, range(-120, -60), 1.5),
@@ -185,3 +186,25 @@ def test_a_steady_cost_is_not_added_to_a_usual_latency_that_includes_it() -> Non
     loss = loss.set_column(loss.column_names.index("latency_s"), "latency_s", actual_s)
     [problem] = add_problems(add_harm(Findings(other_causes=[node]), loss, Period(UNTIL - DAY, UNTIL))).problems
     assert problem.title.endswith(": 80 → 100 ms for 3 h.")
+
+
+def test_the_title_and_the_harm_share_one_measurement_that_ignores_the_baseline_of_a_fit() -> None:
+    loss = MinuteLoss().slow_down(PAIR, range(-100, -80), 3).build().to_pandas()
+    is_fitted = loss["cause"] != "traffic"
+    loss.loc[is_fitted, ["usual_latency_s", "affected_latency_s"]] *= 0.7
+    [finding] = add_harm(Findings(findings=[PAIR]), to_loss_table(loss), Period(UNTIL - DAY, UNTIL)).findings
+    harm = finding.harm
+    assert (harm.usual_latency_s, harm.latency_s, harm.seconds) == pytest.approx((0.1, 0.3, 20 * 60))
+    assert finding.worst_times.latency_s == (harm.usual_latency_s, harm.latency_s)
+
+
+def test_an_incident_keeps_its_own_latencies_and_duration_across_two_minutes() -> None:
+    """It lasts from second 25 of one minute to second 40 of the next, and 750 requests take 22 ms more."""
+    rows = MinuteLoss(usual_s=0.011).build().to_pandas()
+    weights = bytes(10) + bytes([223, 255]) + bytes(48)
+    incident = {"hour": UNTIL - HOUR, "source": "incidents", "cause": PAIR.cause.value, "minutes": weights}
+    incident |= {"victim": WEB, "aggressor": HOG, "last_seen": UNTIL - HOUR * 0.8, "affected_s": 75.0}
+    incident |= {"affected_requests": 750, "usual_latency_s": 7.5, "affected_latency_s": 24.0, "request_s": 16.5}
+    loss = to_loss_table(pd.concat([rows, pd.DataFrame([incident])]))
+    [finding] = add_harm(Findings(findings=[PAIR]), loss, Period(UNTIL - DAY, UNTIL)).findings
+    assert (*finding.worst_times.latency_s, finding.worst_times.seconds) == pytest.approx((0.010, 0.032, 75))

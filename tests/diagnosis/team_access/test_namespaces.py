@@ -60,7 +60,7 @@ def view_victim(scale: int, namespace: str) -> dict[str, list]:
     before = Reference(request_rate=scale, levels=levels[:1])
     proof = Proof(change=change, verdict=FixVerdict.FIXED, reason="", before=before, reliefs=[Relief(*levels)])
     ratio = 0.03 + 0.001 / scale  # The last digits of a ratio depend on the traffic.
-    receipt = write_receipt(proof, VICTIM)
+    receipt = write_receipt(proof, VICTIM, None)
     injury = IncidentVictim(workload=VICTIM, harm=[HarmKind.LATENCY], slow_requests=scale)
     finding = NoisyNeighbour(
         rank=1,

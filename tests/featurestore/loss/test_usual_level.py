@@ -32,3 +32,18 @@ def test_a_slow_evening_never_becomes_usual() -> None:
 
 def test_an_hour_of_fast_responses_does_not_make_the_others_harm() -> None:
     assert find_usual_ms(np.where(np.arange(6 * HOUR) < HOUR, 0.1, 1.0)) == pytest.approx(20)
+
+
+@pytest.mark.parametrize("hours", [1, 6, 30])
+def test_bursts_in_every_block_do_not_raise_the_level(hours):
+    minutes = np.arange(60 * hours)
+    noise = np.random.default_rng(0).lognormal(0, 0.05, len(minutes))
+    requests = np.full(len(minutes), 100.0)
+    total_ms = requests * noise * np.where(minutes % 5 < 2, 20.0, 10.0)
+    assert UsualLevel(total_ms, requests).find(total_ms, requests) == pytest.approx(10, rel=0.05)
+
+
+def test_the_noise_of_few_requests_is_no_burst():
+    requests = np.ones(24 * 60)
+    total_ms = np.random.default_rng(0).exponential(10.0, len(requests))
+    assert UsualLevel(total_ms, requests).find(total_ms, requests) == pytest.approx(10, rel=0.1)
