@@ -409,3 +409,9 @@ def test_single_threaded_restores_thread_count() -> None:
             assert threads() == [(1,)]
             raise KeyError
         assert threads() == [(3,)]
+
+
+def test_migrations_have_consecutive_numbers():
+    # A store that has the first of two scripts with one number would never get the second.
+    numbers = [number for number, _ in migrations.load_scripts()]
+    assert numbers == list(range(numbers[0], numbers[-1] + 1))
