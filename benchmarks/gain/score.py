@@ -65,7 +65,7 @@ def _score_placement(case: str) -> dict[str, float]:
     world = World(case)
     nothing = world.measure(Change())
     snapshot = webhook.publish(world, train(case, world.history))
-    outcome = world.measure(Change(placer=partial(webhook.Webhook, snapshot)), draws=2)
+    outcome = world.measure(Change(placer=partial(webhook.Webhook, snapshot)), draws=1)
     scores = {
         "gain": 1 - outcome.lost_h / nothing.lost_h,
         "batch throughput": outcome.batch_work / nothing.batch_work - 1,

@@ -26,7 +26,7 @@ from rules.hosts.pod_rules import HostRules, StreamJobRules
 from rules.hpa.plugin import ConsumerIndex
 from rules.recommend import Evaluation, RankedNode, Recommendation, evaluate
 from rules.request_builder import build_request
-from rules.view.policy_settings import Policy
+from rules.view.policy_settings import ADVISING_MODES, Policy
 from rules.view.view import load_view
 
 _MAX_NAMES: Final = 3
@@ -98,7 +98,7 @@ def is_always_patched(request: Request, policy: Policy, trials: TrialIndex) -> b
     """Return whether a webhook with this policy gives every such pod its learned terms. A trial withholds some."""
     mode = policy.mode_of(request.pod.namespace, request.pod.annotations.get(policy.key("mode")))
     is_halted = trials.halted(request.cluster, request.pod.namespace) is not None
-    return policy.is_served and mode != "observe" and not is_halted and not trials.has_trial(request.cluster)
+    return policy.is_served and mode in ADVISING_MODES and not is_halted and not trials.has_trial(request.cluster)
 
 
 def explain_patch(evaluation: Evaluation) -> list[str]:

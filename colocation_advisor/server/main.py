@@ -258,11 +258,11 @@ class Worker:
         interference_scores = advisor.interference_scores if disks.interference else None
         intents = IntentStore(ControlStore(self._settings.store.control), self._intents.wake)
         return [
-            hosts_api.create_router(self._host_jobs, counters.record_feature_rejection),
+            hosts_api.create_router(self._host_jobs, counters.record_feature_rejection, advisor.policy),
             disks_api.create_router(
                 self._disk_planner, counters.record_feature_rejection, reserving_planner, interference_scores
             ),
-            hpa_api.create_router(intents, self._snapshot, counters.record_feature_rejection),
+            hpa_api.create_router(intents, self._snapshot, counters.record_feature_rejection, advisor.policy),
         ]
 
     def _recommend(

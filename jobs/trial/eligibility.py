@@ -1,7 +1,7 @@
 """Predicts from the model which pods a trial can enrol, and explains what to do if it can enrol none.
 
-A trial enrols only pods that would get learned terms. The checks here mirror the conditions of the rule
-``interference`` for a whole scope. They only produce messages: the webhook decides about each pod.
+A trial enrols only pods that would get learned terms. The checks here mirror the conditions of the rules
+``interference`` and ``added_time`` for a whole scope. They only produce messages: the webhook decides about each pod.
 """
 
 from collections.abc import Collection
@@ -21,7 +21,9 @@ from jobs.config import Settings
 from jobs.config.client_factories import build_policy
 from pipeline.errors import ColocationError
 from pipeline.formats import format_minute
+from pipeline.workload_names import WorkloadName
 from rules.affinity.pod_terms import explain_missing_selector
+from rules.view.cpu_work import MIN_WINDOWS
 from rules.view.function_arrays import namespace_of
 from rules.view.snapshot_conversion import read_workloads, select_cluster
 from rules.webhook_status import find_function_namespaces
@@ -34,7 +36,7 @@ class Eligibility:
     """The workloads whose pods a trial can enrol, and the problems that exclude others.
 
     Attributes:
-        workloads: The workloads and functions in the trial's scope whose new pods would get learned anti-affinity.
+        workloads: The workloads and functions in the trial's scope whose new pods can get learned terms.
         problems: Why other pods get none, or why the trial cannot show a gain. Each is a clause with its remedy.
     """
 
@@ -90,7 +92,8 @@ def _check_scope(settings: Settings, snapshot: Snapshot, trial: Trial) -> Eligib
         namespaces = set(namespaces_of(name)) - set(settings.advice.excluded_namespaces)
         return trial.namespace in namespaces if trial.namespace else bool(namespaces)
 
-    eligible: set[str] = set()
+    ranked = set(filter(is_in_scope, workloads.names & _list_ranked(tables["workload_cpu"])))
+    eligible = set(ranked)
     unlisted: set[str] = set()
     without_selector: set[str] = set()
     for name, other in (*pairs, *(pair[::-1] for pair in pairs)):
@@ -115,10 +118,16 @@ def _check_scope(settings: Settings, snapshot: Snapshot, trial: Trial) -> Eligib
             f" {', '.join(sorted(unlisted))} to the setting advice.across_namespaces and restart the advisor"
         )
     victims = {victim for victim, _ in pairs}
-    if not any(map(is_in_scope, victims)):
+    if not ranked and not any(map(is_in_scope, victims)):
         elsewhere = {namespace for victim in victims for namespace in namespaces_of(victim)}
         problems.append(_explain_no_victim(trial, elsewhere - set(settings.advice.excluded_namespaces)))
     return Eligibility(tuple(sorted(eligible)), tuple(problems))
+
+
+def _list_ranked(usage: pa.Table) -> set[str]:
+    """Return the workloads whose CPU usage is known well enough to rank the nodes for their pods."""
+    names = usage.filter(pc.field("windows") >= MIN_WINDOWS)["workload"].to_pylist()
+    return {name for name in names if WorkloadName.parse(name).kind != "daemonset"}
 
 
 def _list_confident_pairs(pairs: pa.Table, settings: Settings) -> list[tuple[str, str]]:

@@ -84,9 +84,8 @@ def _prefer_each_zone(view: View, candidates: Indices, zones: Ids, n_zones: int,
     # A scheduler that scores a sample could see the node of a full zone, and miss that of an empty one.
     if len(best) < n_zones or count_scored_nodes(len(view.nodes)) < len(view.nodes):
         return None
-    in_zone = np.bincount(zones, replicas)[zones[best]]
-    tiers = tuple(
-        prefer_node(view.nodes.names[node], _WEIGHTS[0] - min(rank, 2) * _ZONE_STEP)
-        for rank, node in enumerate(best.tolist())
-    )
-    return Ranking(tiers, best[[in_zone.argmin()]])
+    in_zone = np.bincount(zones, replicas)
+    best = best[np.argsort(in_zone[zones[best]] > 0, kind="stable")]  # Zones without a replica come first.
+    weights = _WEIGHTS[0] - _ZONE_STEP * np.minimum(np.arange(len(best)), 2)
+    names = (view.nodes.names[node] for node in best.tolist())
+    return Ranking(tuple(map(prefer_node, names, weights.tolist())), best[[in_zone[zones[best]].argmin()]])

@@ -268,11 +268,13 @@ class Baselines(_RowsByFunction):
         type_of: The node type's index.
         log_offset: How much longer than a typical function this one takes on the node type, on a log scale.
         type_log_factor: The log factor of each node type for a typical function, shape (n_types,).
+        typical_ms: Each function's duration on a node type of factor 1, or NaN, shape (n_functions,).
     """
 
     type_of: Ids
     log_offset: Floats
     type_log_factor: Floats
+    typical_ms: Floats
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
@@ -306,6 +308,7 @@ def shrink_baselines(
         type_of=type_of,
         log_offset=(residual - centre[function]) * weight / (weight + PRIOR_ACTIVATIONS),
         type_log_factor=typical,
+        typical_ms=np.where(types_per_function > 0, np.exp(centre), np.nan),
     )
 
 

@@ -52,6 +52,7 @@ from jobs.runtime.http_limits import ServerProtocol, uvicorn_config
 from jobs.streams.hosts.job_service import HostJobs
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import BadInput
+from rules.view.policy_settings import Policy
 from rules.view.view import View
 from tests.support.metrics import InspectableCounters
 from tests.support.scenarios import NOW, Scenario
@@ -191,6 +192,7 @@ class FakeBackend:
             decisions=decisions.DecisionReader(decision_log, self),
             explain=explain,
         )
+        policy = Policy(mode="observe", namespaces={"enforced": "declared"})
         routers = [
             recommendations.create_router(recommend_each),
             tables.create_router(get_snapshot, configured, self._directory, settings),
@@ -202,9 +204,9 @@ class FakeBackend:
             trial_api.create_router(Settings(store=self.store), lambda name: name or "c1", lambda: None),
             replication.create_router(store or self.store),
             health_and_metrics.create_router(self.metrics, lambda: Readiness("ready", self.snapshot.version, False)),
-            hosts_api.create_router(self.hosts, self.counters.record_feature_rejection),
+            hosts_api.create_router(self.hosts, self.counters.record_feature_rejection, policy),
             disks_api.create_router(disk_planner, self.counters.record_feature_rejection),
-            hpa_api.create_router(self.intents, get_snapshot, self.counters.record_feature_rejection),
+            hpa_api.create_router(self.intents, get_snapshot, self.counters.record_feature_rejection, policy),
         ]
         auth = auth or AuthPolicy(
             token=token or Token(),

@@ -5,8 +5,9 @@ Each level of the resource hierarchy has routes to create, list, get, replace an
 
 from collections.abc import Callable, Mapping
 from typing import Any, Final
+from urllib.parse import quote
 
-from litestar import Router, delete, get, post, put
+from litestar import Response, Router, delete, get, post, put
 from litestar.openapi import ResponseSpec
 from litestar.params import RawBody
 from litestar.types import ControllerRouterHandler
@@ -24,6 +25,7 @@ from rules.hpa.cluster_placement import place_applications
 from rules.hpa.fleet_capacity import fleet_from_snapshot
 from rules.hpa.resource_quantities import WrongType
 from rules.hpa.validation import LEVELS, collection_template, item_template
+from rules.view.policy_settings import Policy, warn_unenforced
 
 #: Exception type, HTTP status and ``cause`` label of the rejection metric. Subclasses precede their base class.
 _ERRORS: Final[tuple[tuple[type[Exception], int, str], ...]] = (
@@ -61,12 +63,12 @@ class GroupPlacement(Struct):
 
 
 def create_router(
-    intents: IntentStore, get_snapshot: Callable[[], Snapshot], on_rejection: OnFeatureRejection
+    intents: IntentStore, get_snapshot: Callable[[], Snapshot], on_rejection: OnFeatureRejection, policy: Policy
 ) -> Router:
     """Create the ``/v2`` routes, which manage hardware intents and find clusters that satisfy them.
 
     The current snapshot describes the hardware of each cluster. `on_rejection` counts rejected writes and unsatisfied
-    intents.
+    intents. `policy` tells where the webhook enforces them.
     """
 
     @get(
@@ -91,7 +93,7 @@ def create_router(
         scores = {app: by_cluster for app, by_cluster in result.scores().items() if app in candidates}
         return GroupPlacement(candidates, scores, list(result.unsatisfied))
 
-    routes = [route for name in LEVELS for route in _create_level_routes(name, intents, on_rejection)]
+    routes = [route for name in LEVELS for route in _create_level_routes(name, intents, on_rejection, policy)]
     return Router(
         "/v2",
         route_handlers=[*routes, get_placement],
@@ -103,7 +105,7 @@ def create_router(
 
 
 def _create_level_routes(
-    name: str, intents: IntentStore, on_rejection: OnFeatureRejection
+    name: str, intents: IntentStore, on_rejection: OnFeatureRejection, policy: Policy
 ) -> list[ControllerRouterHandler]:
     """Create the routes to create, list, get, replace and delete one type of API resource, such as projects."""
     level = LEVELS[name]
@@ -116,11 +118,18 @@ def _create_level_routes(
         if not body.strip():
             raise BadInput("body: empty")
         try:
-            return save(name, request.path_params, parse_object(body))
+            item = save(name, request.path_params, parse_object(body))
         except Exception as error:
             if cause := next((cause for error_type, _, cause in _ERRORS if isinstance(error, error_type)), None):
                 on_rejection("hpa", cause)
             raise
+        if name != "requirement" or not item["spec"].get("mandatory"):
+            return item
+        namespace = intents.get("consumer", request.path_params)["spec"]["consumer"].get("namespace", "default")
+        if policy.mode_of(namespace, None) != "observe":
+            return item
+        warning = warn_unenforced(quote(namespace), "this requirement")
+        return Response(item, headers={"Warning": f'299 - "{warning}"'})  # as the Kubernetes API warns
 
     @post(
         collection_path,

@@ -17,6 +17,7 @@ from pipeline.errors import SourceError, TemporaryError
 from rules.affinity.merge import collect_additions, merge_into_pod
 from rules.hosts.model import Conflict
 from rules.hosts.pod_rules import PodRules
+from rules.view.policy_settings import Policy
 
 
 class _ConflictProblem(ProblemDetails, frozen=True):
@@ -39,7 +40,7 @@ class JobConstraints(msgspec.Struct, frozen=True):
     pes: list[PeConstraints]
 
 
-def create_router(host_jobs: HostJobs, on_rejection: OnFeatureRejection) -> Router:
+def create_router(host_jobs: HostJobs, on_rejection: OnFeatureRejection, policy: Policy) -> Router:
     """Create the ``/v1/host-constraints`` routes. `on_rejection` counts each kind of conflict once per request."""
 
     @post(
@@ -52,7 +53,7 @@ def create_router(host_jobs: HostJobs, on_rejection: OnFeatureRejection) -> Rout
         sync_to_thread=True,
     )
     def submit_job(body: RawBody) -> Response[HostConstraints]:
-        result = host_jobs.submit(parse_object(body))
+        result = host_jobs.submit(parse_object(body), policy)
         if isinstance(result, HostConstraints):
             return Response(result)
         for kind in sorted({conflict.conflict for conflict in result.conflicts}):

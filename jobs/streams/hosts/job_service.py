@@ -23,6 +23,7 @@ from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import BadInput
 from rules.hosts.plan import Plan
 from rules.hosts.pod_rules import HostRules, PodRules, StreamJobRules
+from rules.view.policy_settings import Policy, warn_unenforced
 from rules.view.view import View
 
 _KIND: Final = "host-job"
@@ -40,12 +41,13 @@ class HostConstraintsRequest(msgspec.Struct, frozen=True, rename="camel", forbid
 class HostConstraints(msgspec.Struct, frozen=True, rename="camel"):
     """The API response for a placed stream job: its pods, and the node labels and taints that they require.
 
-    `stored` is false after a dry run.
+    `stored` is false after a dry run. `warnings` says if the webhook does not enforce the constraints.
     """
 
     pods: list[Any]
     nodes: list[Any]
     stored: bool
+    warnings: tuple[str, ...] = ()
 
 
 class _StoredJob(msgspec.Struct, frozen=True):
@@ -118,7 +120,7 @@ class HostJobs:
 
         return with_jobs
 
-    def submit(self, body: dict[str, Any]) -> HostConstraints | JobEvaluation:
+    def submit(self, body: dict[str, Any], policy: Policy) -> HostConstraints | JobEvaluation:
         """Choose nodes for the stream job in a request body, and store the job unless the request is a dry run.
 
         If the job cannot be placed, the result lists the conflicting constraints.
@@ -135,7 +137,9 @@ class HostJobs:
         if not request.dry_run:
             self._save(evaluation.plan)
         document = evaluation.document
-        return HostConstraints(document["pods"], document["nodes"], not request.dry_run)
+        is_observed = policy.mode_of(job.namespace, None) == "observe"
+        warnings = (warn_unenforced(job.namespace, "these host constraints"),) if is_observed else ()
+        return HostConstraints(document["pods"], document["nodes"], not request.dry_run, warnings)
 
     def _save(self, plan: Plan) -> None:
         job = plan.job

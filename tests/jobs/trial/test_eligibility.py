@@ -80,6 +80,13 @@ def test_unusable_model(changes: dict[str, Any], advice: str) -> None:
     assert not eligible and advice in problems
 
 
+def test_a_service_with_known_usage_takes_part_without_a_pair() -> None:
+    windows = {SEARCH: 3, "shop/deployment/new": 1, "shop/daemonset/agent": 288, ENCODER: 288}
+    usage = [{"cluster": "c1", "workload": name, "windows": count} for name, count in windows.items()]
+    snapshot_file.write_snapshot(snapshot(datetime.now(UTC), {"workload_cpu": usage}), Settings().store.snapshot)
+    assert check("shop") == ((SEARCH,), "")
+
+
 def test_functions_belong_to_the_namespace_of_their_pods() -> None:
     pods = [placement_row("a", "n1", VICTIM), placement_row("b", "n1", AGGRESSOR)]
     snapshot_file.write_snapshot(make_sample_snapshot(placements=pods), Settings().store.snapshot)

@@ -76,13 +76,15 @@ def trial(share: float = 0.2, **fields: Any) -> StoredTrial:
 class Webhook:
     """One replica of the webhook."""
 
-    def __init__(self, *trials: StoredTrial, mode: Mode = "observe", **policy: Any) -> None:
+    def __init__(
+        self, *trials: StoredTrial, mode: Mode = "observe", state: FixedState = STATE, **policy: Any
+    ) -> None:
         self.now = NOW
         self.assumed = AssumedPods()
         self.results: list[AdmissionResult] = []
         self.set_trials(*trials)
         policy_settings = Policy(mode=mode, stale_after=timedelta(days=99), **policy)
-        advisor = Advisor(STATE, policy_settings, trials=lambda: self.trials, deadline=60.0)
+        advisor = Advisor(state, policy_settings, trials=lambda: self.trials, deadline=60.0)
         self.decider = Decider(advisor, self.assumed)
         self.counters = InspectableCounters()
         self._handler = AdmissionHandler(self.decider.decide, self._record, self.counters, lambda: self.now)
@@ -382,3 +384,18 @@ def test_dry_runs_and_gated_pods_get_no_arm(mode: Mode) -> None:
         assert first == second
         assert ARM not in labels(first)
         assert not any(webhook.enrolments for webhook in webhooks)
+
+
+@pytest.mark.parametrize("arm", SHARES)
+def test_only_the_advised_pod_of_a_service_prefers_the_least_loaded_node(arm: str) -> None:
+    used = {"n0": 7.0, "n1": 1.0}
+    tables = {
+        "workload_cpu": [{"workload": WEB, "cpu_cores": 1.0, "windows": 288}],
+        "node_cpu": [
+            {"node": name, "workload": "", "pods": 0, "cpu_cores": used[name], "measured_at": NOW} for name in used
+        ],
+    }
+    webhook = Webhook(trial(SHARES[arm]), state=FixedState(Scenario(list(map(node, used)), tables=tables)))
+    admitted = webhook.admit(replica(WEB))
+    assert (labels(admitted)[ARM], len(webhook.enrolments)) == (arm, 1)
+    assert ("nodeAffinity" in admitted["spec"].get("affinity", {})) == (arm == "advised")

@@ -67,6 +67,18 @@ def _assert_problem(response: httpx.Response, status: int, message: str) -> None
     assert message in response.json()["detail"]
 
 
+@pytest.mark.parametrize(
+    ("namespace", "is_mandatory", "warns"), [("team", True, True), ("team", False, False), ("enforced", True, False)]
+)
+def test_a_mandatory_requirement_warns_in_mode_observe(
+    intent: httpx.Client, namespace: str, is_mandatory: bool, warns: bool
+) -> None:
+    _post(intent, CONSUMERS, meta("c1", consumer=CONSUMER["spec"]["consumer"] | {"namespace": namespace}))
+    response = intent.post(REQUIREMENTS, json=meta("r1", **label("speed", "high", mandatory=is_mandatory)))
+    assert (response.status_code, response.json()["metadata"]["name"]) == (201, "r1")
+    assert ("does not enforce" in response.headers.get("Warning", "")) == warns
+
+
 def test_case_22_1_an_empty_list(client: httpx.Client) -> None:
     response = client.get(INTENTS)
     assert (response.status_code, response.text) == (200, "[]")
@@ -89,7 +101,7 @@ def test_case_22_4_empty_body_is_rejected(client: httpx.Client) -> None:
 @pytest.mark.parametrize(
     ("path", "content", "message"),
     [
-        (INTENTS, "{", "neither JSON nor YAML"),
+        (INTENTS, "{", "not YAML or JSON"),
         (INTENTS, "[1]", "expected one object"),
         (REQUIREMENTS, json.dumps(meta("r", **allocatable("cpu", True))), "spec.requests"),
         (REQUIREMENTS, json.dumps(meta("r", **allocatable("cpu", "four"))), "'four'"),

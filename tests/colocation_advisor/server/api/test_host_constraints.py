@@ -46,7 +46,8 @@ def client(tmp_path: Path) -> Iterator[httpx.Client]:
     store = {
         "path": tmp_path / "db",
     }  # fmt: skip
-    settings = {"store": store, "advice": {"mode": "prefer"}, "clusters": [{"name": "c1"}]}
+    advice = {"mode": "declared", "namespaces": {"observed": "observe"}}
+    settings = {"store": store, "advice": advice, "clusters": [{"name": "c1"}]}
     process = Worker(Settings.model_validate(settings), None)
     process.start()
     with serve_app(process.app) as url, httpx.Client(base_url=url) as http_client:
@@ -72,6 +73,12 @@ def _admitted(client: httpx.Client, pe: str, **metadata: Any) -> dict[str, Any]:
     patch = json.loads(base64.b64decode(response["patch"])) if "patch" in response else []
     patched: dict[str, Any] = jsonpatch.apply_patch(pod, patch)
     return patched
+
+
+@pytest.mark.parametrize(("namespace", "count"), [("team", 0), ("observed", 1)])
+def test_a_job_warns_in_mode_observe(client: httpx.Client, namespace: str, count: int) -> None:
+    warnings = _post(client, job=JOB | {"namespace": namespace}).json()["warnings"]
+    assert ["does not enforce" in warning for warning in warnings] == [True] * count
 
 
 def test_pods_of_submitted_job_are_patched(client: httpx.Client) -> None:
