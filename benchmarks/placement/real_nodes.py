@@ -27,16 +27,16 @@ from tools.service_recorder.kubectl import kubectl, list_objects
 
 _NAMESPACE: Final = "shop"
 _RESTARTS: Final = 10
-_MEASUREMENT_S: Final = 12
+_MEASUREMENT_S: Final = 5
 _LEARNING_LIMIT_S: Final = 600
 _SETTINGS: Final = {
-    "schedule": {"collect": "60s", "backfill": "20m"},
+    "schedule": {"collect": "60s", "learn": "6m", "step": "30s", "backfill": "20m"},
     "clusters": [{"prometheus": {"window_seconds": 15}}],
 }
 
 
 def run(scale: float) -> list[Figure]:
-    """Measure, in about twelve minutes. `scale` changes the number of restarts."""
+    """Measure, in about six minutes. `scale` changes the number of restarts."""
     require_disposable_cluster()
     busy, quiet = sorted(node["metadata"]["name"] for node in list_objects("nodes"))
     rows = []
@@ -90,7 +90,7 @@ def _wait_for_advice() -> None:
     while not _restart("prefer")["has_terms"]:
         if time.time() > deadline:
             raise RuntimeError("the webhook prefers no node; see colocate decisions")
-        time.sleep(30)
+        time.sleep(10)
 
 
 def _restart(mode: str) -> dict[str, object]:

@@ -8,9 +8,10 @@ found pairs whose harm does not follow the load.
 
 For a function, it is ``h * (1 + cost)``, where h is its duration on the node's type relative to its fastest type. The
 cost sums, over the functions on the node, slowdown * concurrency * importance of the victim (High 1.5, Medium 1,
-Low 0.5). Every activation counts equally, by its relative slowdown. One activation of the pod slows many short
-activations of a co-runner, or only part of a long one, so the cost of a victim is scaled by the ratio of their median
-durations. A node that is often full costs more too.
+Low 0.5). A pair without an estimate of its own gets one from `rules.plugins.factor_slowdowns`. Every activation
+counts equally, by its relative slowdown. One activation of the pod slows many short activations of a co-runner, or
+only part of a long one, so the cost of a victim is scaled by the ratio of their durations. A node that is often full
+costs more too.
 """
 
 from collections import defaultdict
@@ -25,13 +26,16 @@ from pipeline.formats import format_minute, format_number
 from rules.framework.advice import Advice, NodeMetric, Reason, empty_advice
 from rules.framework.message_formatting import describe_slowdown
 from rules.framework.request import Request
-from rules.framework.result_combination import Indices, SparseScores
+from rules.framework.result_combination import Indices
 from rules.framework.score_scaling import grades_to_scores
 from rules.plugins.co_runner_lookup import get_co_runners
 from rules.plugins.cpu_contention import AddedTime, estimate_added_time
+from rules.plugins.factor_slowdowns import get_traits, predict_slowdowns
 from rules.plugins.interference import InterferenceProfile, get_profile
+from rules.plugins.no_history import has_history
 from rules.plugins.node_type_factors import get_node_type_factors
 from rules.view.cpu_work import MIN_WINDOWS, CpuWork
+from rules.view.function_arrays import MEDIUM
 from rules.view.policy_settings import Policy
 from rules.view.view import View
 
@@ -59,9 +63,9 @@ def score_added_time(request: Request, view: View, policy: Policy) -> Advice:
     profile = get_profile(request, view, policy)
     cpu = view.pods.cpu
     if request.identity.is_function or cpu is None:
-        return _score_by_pairs(function, view, profile)
+        return _score_by_pairs(request, view, profile)
     if gap := _explain_unknown_load(request, view, cpu, policy):
-        return replace(_score_by_pairs(function, view, profile), reasons=lambda: (Reason(NAME, gap),))
+        return replace(_score_by_pairs(request, view, profile), reasons=lambda: (Reason(NAME, gap),))
     return _score_by_load(function, view, cpu, profile)
 
 
@@ -77,14 +81,49 @@ def _explain_unknown_load(request: Request, view: View, cpu: CpuWork, policy: Po
     return ""
 
 
-def _score_by_pairs(function: int, view: View, profile: InterferenceProfile) -> Advice:
-    if not len(profile.pairs.rows) and not view.snapshot.full_nodes:
+def _score_by_pairs(request: Request, view: View, profile: InterferenceProfile) -> Advice:
+    function = request.identity.function
+    has_factors = get_traits(view).sensitivity[function] > 0 or np.isfinite(view.functions.pressure[function])
+    has_factors = has_factors and has_history(function, view)
+    if not len(profile.pairs.rows) and not view.snapshot.full_nodes and not has_factors:
         return empty_advice(NAME)
-    return Advice(
-        NAME,
-        scores=_scores(function, view, profile),
-        node_metrics=lambda nodes: _node_metrics(function, view, profile, nodes),
-    )
+    by_factors = _predict_other_pairs(request, view, profile) if has_factors else None
+    cost = get_co_runners(view, function).total_cost(profile.weighted_cost, len(view.nodes))
+    if by_factors is not None:
+        cost += by_factors
+    if view.snapshot.full_nodes:
+        cost = (1.0 + cost) * (1.0 + _full_node_slowdowns(view)) - 1.0
+    relative_time = get_node_type_factors(function, view).take(view.nodes.type_of) * (1.0 + cost)
+
+    def describe_nodes(nodes: Indices) -> Iterator[NodeMetric]:
+        yield from _node_metrics(function, view, profile, nodes)
+        if by_factors is not None:
+            yield NodeMetric(
+                lambda slowdown: (
+                    f"the pressure and sensitivity of its other neighbours add {describe_slowdown(slowdown)}"
+                ),
+                np.where(by_factors[nodes] >= _NEGLIGIBLE, by_factors[nodes], np.nan),
+            )
+        yield NodeMetric(
+            lambda factor: f"adds {format_number(factor)} times its time alone on the fastest node type",
+            np.where(cost[nodes] >= _NEGLIGIBLE, relative_time[nodes], np.nan),
+        )
+
+    return Advice(NAME, scores=grades_to_scores("interference", 1.0 / relative_time), node_metrics=describe_nodes)
+
+
+def _predict_other_pairs(request: Request, view: View, profile: InterferenceProfile) -> Floats:
+    """Return, by node, the cost of the function's pairs that have no estimate of their own."""
+    function = request.identity.function
+    suffered, caused = predict_slowdowns(function, view)
+    traits = get_traits(view)
+    other = profile.pairs.other
+    is_victim = np.arange(len(other)) < profile.pairs.victim_count
+    as_victim = traits.sensitivity[function] * traits.pressure[other]
+    as_aggressor = traits.sensitivity[other] * traits.pressure[function]
+    replaced = np.where(is_victim, as_victim, as_aggressor) * profile.cost_weights
+    all_pairs = suffered * request.constraints.importance / MEDIUM + caused
+    return np.maximum(all_pairs - get_co_runners(view, function).total_cost(replaced, len(view.nodes)), 0.0)
 
 
 def _score_by_load(workload: int, view: View, cpu: CpuWork, profile: InterferenceProfile) -> Advice:
@@ -122,25 +161,6 @@ def _describe_added_time(added: AddedTime, by_pairs: Floats, cpu: CpuWork, nodes
         source = "" if cpu.is_measured[node] else ", not measured"
         notes.append(f" ({parts}), at an expected load of {100 * added.load[node]:.0f} %{source}")
     return NodeMetric(lambda total: f"adds about {format_number(total)} ms a second", own + neighbours + pairs, notes)
-
-
-def _scores(function: int, view: View, profile: InterferenceProfile) -> SparseScores:
-    """Score each node by the function's speed on its type and by interference with the functions running there."""
-    co_runners = get_co_runners(view, function)
-    cost = co_runners.total_cost(profile.weighted_cost, len(view.nodes))
-    # A short list with duplicates is cheaper than a scan of all nodes.
-    nodes = co_runners.node if len(co_runners.node) < len(view.nodes) // 2 else np.flatnonzero(cost)
-    if view.snapshot.full_nodes:
-        cost = (1.0 + cost) * (1.0 + _full_node_slowdowns(view)) - 1.0
-        nodes = np.flatnonzero(cost)
-    by_type = get_node_type_factors(function, view)
-    by_node = by_type.take(view.nodes.type_of.take(nodes)) * (1.0 + cost.take(nodes))
-    scores = grades_to_scores("interference", 1.0 / np.concatenate((by_type, by_node)))
-    type_scores = scores[: len(by_type)]
-    node_scores = scores[len(by_type) :]
-    if len(set(type_scores.tolist())) == 1:
-        return SparseScores(float(type_scores[0]), nodes, node_scores)
-    return SparseScores(type_scores, nodes, node_scores, view.nodes.type_of)
 
 
 def _full_node_slowdowns(view: View) -> Floats:

@@ -78,7 +78,7 @@ def _collect_pairs(view: View, function: int) -> FunctionPairs:
     return FunctionPairs(
         rows=rows,
         other=np.concatenate((pairs.aggressor[as_victim], pairs.victim[as_aggressor])).astype(np.int64),
-        cost=pairs.expected_slowdown(rows),
+        cost=pairs.expected_slowdown(rows, view.functions),
         victim_count=len(as_victim),
         all_types=bool((pairs.type_of[rows] == ALL_NODE_TYPES).all()),
     )

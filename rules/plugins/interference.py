@@ -40,6 +40,7 @@ from rules.framework.result_combination import Candidates, Indices
 from rules.framework.trial_role import not_held_out
 from rules.plugins.anti_affinity_effects import allowed_nodes, leaves_node_for
 from rules.plugins.co_runner_lookup import FunctionPairs, get_pairs
+from rules.plugins.factor_slowdowns import get_traits
 from rules.view.function_arrays import ABSENT_NODE_TYPE, ALL_NODE_TYPES, MEDIUM, namespace_of
 from rules.view.labels import is_hashed
 from rules.view.pod_groups import Label
@@ -78,7 +79,8 @@ class InterferenceProfile:
     None of this depends on where pods run, so it is cached across pod changes.
 
     Attributes:
-        weighted_cost: Each pair's cost, weighted by the victim's importance and the ratio of durations.
+        cost_weights: Each pair's weight, from the victim's importance and the ratio of durations.
+        weighted_cost: Each pair's cost times that weight.
         confident: The pairs that produce terms and explanations, most costly first.
         withheld: The workloads of the pairs that get no term because of `FOLLOWS_LOAD`.
         weights: The weight of the anti-affinity to each function or workload that the terms can select.
@@ -87,6 +89,7 @@ class InterferenceProfile:
     """
 
     pairs: FunctionPairs
+    cost_weights: Floats
     weighted_cost: Floats
     confident: tuple[ConfidentPair, ...]
     withheld: tuple[int, ...]
@@ -308,11 +311,12 @@ def _build_profile(request: Request, view: View, policy: Policy) -> Interference
     selectable = (pair for pair in confident if not _explain_unselectable(pair.other, request, view, policy))
     harms = _group_harms(list(selectable)[: policy.max_pairs], function, view)
     weights = harms_to_weights(harms)
-    weighted_cost = cost * _duration_ratios(view, pairs, function)
-    weighted_cost[as_victim][pairs.other[as_victim] == function] *= 2.0  # Two pods of one function slow each other.
+    cost_weights = importance * _duration_ratios(view, pairs, function)
+    cost_weights[as_victim][pairs.other[as_victim] == function] *= 2.0  # Two pods of one function slow each other.
     return InterferenceProfile(
         pairs=pairs,
-        weighted_cost=weighted_cost,
+        cost_weights=cost_weights,
+        weighted_cost=pairs.cost * cost_weights,
         confident=tuple(confident[: policy.max_pairs]),
         withheld=tuple(other for other in dict.fromkeys(withheld) if other not in weights),
         weights=weights,
@@ -338,13 +342,13 @@ def _is_confident(view: View, pairs: FunctionPairs, policy: Policy) -> Mask:
 
 
 def _duration_ratios(view: View, pairs: FunctionPairs, function: int) -> Floats:
-    """Return the function's median duration divided by the victim's for each slowdown estimate, or 1 if unknown."""
-    ratios = np.ones(len(pairs.rows))
-    as_aggressor = slice(pairs.victim_count, None)
-    duration = view.functions.p50[function]
-    victim_durations = view.functions.p50[pairs.other[as_aggressor]]
-    if duration > 0:
-        np.divide(duration, victim_durations, out=ratios[as_aggressor], where=victim_durations > 0)
+    """Return the function's duration divided by the victim's for each pair. It is 1 if either is another workload."""
+    duration_ms = get_traits(view).duration_ms
+    is_workload = view.functions.is_workload
+    ratios = np.where(
+        is_workload[function] | is_workload[pairs.other], 1.0, duration_ms[function] / duration_ms[pairs.other]
+    )
+    ratios[: pairs.victim_count] = 1.0
     return ratios
 
 

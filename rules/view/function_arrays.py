@@ -113,6 +113,8 @@ class Functions:
         dominant: Position of the dominant resource in `RESOURCES`, or -1.
         activations: Number of activations that the model was trained on.
         p50: Median duration over all node types in milliseconds, or NaN.
+        sensitivity: The slowdown next to one activation of pressure 1, or NaN.
+        pressure: The slowdown that the function causes, relative to the average function, or NaN.
         importance: `HIGH`, `MEDIUM` or `LOW`.
         strict: Whether the function has goal Performance and importance High.
         hashes: The function's contribution to the hash that identifies the set of functions on a node.
@@ -128,6 +130,8 @@ class Functions:
     dominant: npt.NDArray[np.int8]
     activations: Ints
     p50: Floats
+    sensitivity: Floats
+    pressure: Floats
     importance: npt.NDArray[np.int8]
     strict: Mask
     hashes: Hashes
@@ -152,6 +156,8 @@ def index_functions(
     dominant: npt.NDArray[np.int8],
     activations: Ints,
     p50: Floats,
+    sensitivity: Floats,
+    pressure: Floats,
     workflows: Iterable[Workflow],
     is_workload: Mask,
 ) -> Functions:
@@ -171,6 +177,8 @@ def index_functions(
         dominant=dominant,
         activations=activations,
         p50=p50,
+        sensitivity=sensitivity,
+        pressure=pressure,
         importance=importance,
         strict=strict,
         hashes=hashes,
@@ -189,13 +197,16 @@ def with_unlearned(functions: Functions, names: Iterable[str], workflows: Iterab
     new = tuple(dict.fromkeys(name for name in names if name and name not in functions.index))
     if not new:
         return functions
+    unknown = np.full(len(new), np.nan)
     return index_functions(
         (*functions.names, *new),
         name_index=functions.name_index.extended(new),
         levels=np.concatenate((functions.levels, np.full((len(new), len(RESOURCES)), -1, dtype=np.int8))),
         dominant=np.concatenate((functions.dominant, np.full(len(new), -1, dtype=np.int8))),
         activations=np.concatenate((functions.activations, np.zeros(len(new), dtype=np.int64))),
-        p50=np.concatenate((functions.p50, np.full(len(new), np.nan))),
+        p50=np.concatenate((functions.p50, unknown)),
+        sensitivity=np.concatenate((functions.sensitivity, unknown)),
+        pressure=np.concatenate((functions.pressure, unknown)),
         workflows=workflows,
         is_workload=np.concatenate((functions.is_workload, np.zeros(len(new), dtype=np.bool_))),
     )
@@ -411,17 +422,22 @@ class Pairs:
         rows = self.by_aggressor[self.aggressor_start[function] : self.aggressor_start[function + 1]]
         return rows.astype(np.int64)
 
-    def expected_slowdown(self, rows: Ints) -> Floats:
+    def expected_slowdown(self, rows: Ints, functions: Functions) -> Floats:
         """Return the non-negative slowdown of each pair, averaged over the cases that it interferes or not.
 
         A pair that probably interferes has its estimated slowdown if it does, and none otherwise. Any other pair has
         its estimated slowdown if it does not interfere, and at least `typical_slowdown` if it does.
+
+        The estimate of such an unlikely pair is shrunk towards zero, which hides many small slowdowns. If its factors
+        are known, it gets the mean of that estimate and their product instead.
         """
         slowdown = np.maximum(self.weight[rows], 0.0)
         probability = np.nan_to_num(self.probability[rows], nan=1.0)  # A computed share counts in full.
         probable = probability >= _INTERFERENCE_PROBABILITY
         if_interfering = np.where(probable, slowdown, np.maximum(slowdown, self.typical_slowdown))
-        return if_interfering * probability + np.where(probable, 0.0, slowdown) * (1.0 - probability)
+        mixed = if_interfering * probability + np.where(probable, 0.0, slowdown) * (1.0 - probability)
+        product = functions.sensitivity[self.victim[rows]] * functions.pressure[self.aggressor[rows]]
+        return np.where(probable | np.isnan(product), mixed, (slowdown + product) / 2.0)
 
     @property
     def typical_slowdown(self) -> float:

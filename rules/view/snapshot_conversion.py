@@ -279,6 +279,10 @@ def read_functions(
     p50 = np.full(len(names), np.nan)
     activations[profiled] = to_ints(table["activations"], 0)[rows]
     p50[profiled] = to_floats(table["p50_ms"])[rows]
+    summaries = tables["workload_summaries"]
+    summary = to_codes(
+        pa.chunked_array([names], pa.string()), summaries["workload"].cast(pa.string()).combine_chunks()
+    )
     return index_functions(
         names,
         name_index=FunctionIndex(
@@ -290,6 +294,8 @@ def read_functions(
         dominant=dominant,
         activations=activations,
         p50=p50,
+        sensitivity=np.append(to_floats(summaries["sensitivity"]), np.nan)[summary],
+        pressure=np.append(to_floats(summaries["pressure"]), np.nan)[summary],
         workflows=workflows,
         is_workload=np.array([name in workloads.names for name in names], dtype=np.bool_),
     )

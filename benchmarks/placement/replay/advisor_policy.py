@@ -266,4 +266,8 @@ def _with_true_slowdowns(scenario: Scenario) -> Snapshot:
     schema = TABLES["pairs"]
     empty = (pa.nulls(len(victim), field.type) for field in schema)
     columns = {field.name: values.get(field.name, nulls) for field, nulls in zip(schema, empty, strict=True)}
-    return replace(scenario.snapshot, tables={**scenario.snapshot.tables, "pairs": pa.table(columns).cast(schema)})
+    tables = {
+        "pairs": pa.table(columns).cast(schema),
+        "workload_summaries": TABLES["workload_summaries"].empty_table(),
+    }
+    return replace(scenario.snapshot, tables={**scenario.snapshot.tables, **tables})

@@ -134,54 +134,34 @@ class NaiveAntiAffinity(LeastLoaded):
         return super().choose(pod, allowed, at)
 
 
-MARGIN, SENSITIVITY = 1.0, 1.0
+class LeastUsed(LeastLoaded):
+    """A tuned load-aware scheduler that knows the slow nodes and how busy each pod was, but no pairs."""
 
-
-def score_load_variation(usage: Floats, deviation: Floats, requests: Floats, capacity: Floats) -> Floats:
-    """Return each node's score from Trimaran's LoadVariationRiskBalancing plugin.
-
-    For CPU and for memory, the risk is ``(mean + margin * deviation ** (1 / sensitivity)) / 2``, where the mean
-    includes the pod's request and both values are shares of the node. The score is ``100 * (1 - risk)`` for the
-    higher risk. The formula and its defaults are from ``pkg/trimaran/loadvariationriskbalancing`` in
-    kubernetes-sigs/scheduler-plugins.
-
-    Args:
-        usage: Mean CPU and memory usage, shape (n_nodes, 2).
-        deviation: Their standard deviations.
-        requests: The pod's CPU and memory requests.
-        capacity: Capacity of the nodes.
-    """
-    mean = np.clip((np.clip(usage, 0.0, capacity) + requests) / capacity, 0.0, 1.0)
-    spread = np.clip(MARGIN * (np.clip(deviation, 0.0, capacity) / capacity) ** (1.0 / SENSITIVITY), 0.0, 1.0)
-    scores: Floats = np.floor((1.0 - (mean + spread) / 2.0) * 100.0 + 0.5).min(axis=1)
-    return scores
-
-
-class LoadVariation(LeastLoaded):
-    """Prefers nodes with low and steady usage, like the Trimaran LoadVariationRiskBalancing scheduler plugin.
-
-    It adds `score_load_variation` to the LeastAllocated score, as the plugin's example configuration does.
-    """
+    #: The assumed cost of one running neighbour: a slowdown of 8 % in each direction.
+    _NEIGHBOUR_COST = 0.16
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster)
-        self._measurement: Measurement | None = None
+        load = cluster.scenario.load
+        self._pace = load.duration_factor.mean(axis=0)[load.node_type]
+        #: The mean running activations of each pod. A pod that is too new counts as an average one.
+        self._running: dict[int, float] = {}
+        self._average = 0.1
 
     def choose(self, pod: int, fits: Mask, at: float, /) -> int:
-        """Choose the node with the best sum of the usage-based risk score and the LeastAllocated score.
+        """Choose the node with the least product of its pace and its neighbours' cost."""
+        running = np.bincount(self._cluster.node[list(self._running)], list(self._running.values()), len(fits))
+        return self._cluster.choose_cheapest(fits, self._pace * (1.0 + self._NEIGHBOUR_COST * running))
 
-        Before the first usage measurement, all nodes have the same risk score.
-        """
-        share, pods = self._cluster.allocation_costs(pod)
-        least_allocated = np.floor(100.0 * (1.0 - share))
-        risk_score = np.zeros(len(share))
-        if self._measurement is not None:
-            nodes, requests = self._cluster.scenario.nodes, self._cluster.scenario.pods.requests[pod, :2]
-            risk_score = score_load_variation(
-                self._measurement.usage, self._measurement.deviation, requests, nodes.allocatable[:, :2]
-            )
-        return self._cluster.choose_cheapest(fits, -(risk_score + least_allocated), pods)
+    def on_pod_added(self, pod: int, node: int, /) -> None:
+        """Count the pod as an average one."""
+        self._running[pod] = self._average
+
+    def on_pod_removed(self, pod: int, node: int, /) -> None:
+        """Stop counting the pod."""
+        del self._running[pod]
 
     def on_measurement(self, measurement: Measurement, /) -> None:
-        """Remember the nodes' latest mean usage and its standard deviation for later placements."""
-        self._measurement = measurement
+        """Remember how busy each pod was."""
+        self._running = {pod: measurement.busy_seconds[pod] / measurement.interval for pod in self._running}
+        self._average = float(np.mean([*self._running.values()] or [self._average]))

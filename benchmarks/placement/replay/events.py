@@ -65,7 +65,6 @@ def create_state(load: ReplayInput) -> ReplayState:
         wait_tail=np.full(n_functions, -1),
         usage=np.zeros((n_nodes, 2)),
         usage_integral=np.zeros((n_nodes, 2)),
-        usage_square_integral=np.zeros((n_nodes, 2)),
         usage_time=np.zeros(n_nodes),
         running=np.zeros(n_pods, np.int64),
         busy_seconds=np.zeros(n_pods),
@@ -134,5 +133,4 @@ def assign_round_robin(group: Ints, time: Ints, pod_group: Ints, started: Ints, 
 def _integrate_usage(state: ReplayState, nodes: slice, now: float) -> None:
     usage, elapsed = state.usage[nodes], (now - state.usage_time[nodes])[:, None]
     state.usage_integral[nodes] += usage * elapsed
-    state.usage_square_integral[nodes] += usage * usage * elapsed
     state.usage_time[nodes] = now

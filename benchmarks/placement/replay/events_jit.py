@@ -72,7 +72,6 @@ class ReplayState(NamedTuple):
         wait_tail: Last waiting activation of each function.
         usage: Current CPU and memory usage of each node, shape (n_nodes, 2).
         usage_integral: Integral of `usage` up to `usage_time`.
-        usage_square_integral: Integral of its square.
         usage_time: Time of each node's last integration.
         running: Number of running activations in each pod.
         busy_seconds: Integral of `running` up to `busy_time`.
@@ -101,7 +100,6 @@ class ReplayState(NamedTuple):
     wait_tail: Ints
     usage: Floats
     usage_integral: Floats
-    usage_square_integral: Floats
     usage_time: Floats
     running: Ints
     busy_seconds: Floats
@@ -181,7 +179,6 @@ def _start_or_finish(load: ReplayInput, state: ReplayState, activation: int, ste
     for resource in range(2):
         usage = state.usage[node, resource]
         state.usage_integral[node, resource] += usage * elapsed
-        state.usage_square_integral[node, resource] += usage * usage * elapsed
     state.usage_time[node] = now
     state.usage[node, CPU] += step * load.cpu[function]
     state.busy_seconds[pod] += state.running[pod] * (now - state.busy_time[pod])

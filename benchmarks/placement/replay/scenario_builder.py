@@ -23,6 +23,7 @@ from featurestore.array_types import OPEN_END, Floats, Ints
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros, unique_strings
 from featurestore.features.exposure import Exposure, sweep_exposure
 from featurestore.microseconds import HOUR_US
+from featurestore.schemas import FACTORS
 from featurestore.snapshot import TABLES, Snapshot
 from featurestore.training.engines.base import TrainingResult
 from pipeline.errors import BadInput
@@ -391,6 +392,9 @@ def _build_snapshot(cluster: str, period: FittedPeriod, nodes: pa.Table, concurr
     """Build the snapshot (trained model and cluster data) that the simulated advisor uses, from a training period."""
     sources = {**period.model.details, **period.model.tables, "nodes": nodes, "workflows": period.tables["workflows"]}
     sources["concurrency"] = concurrency
+    if (fits := sources.get("fits")) is not None:
+        factors = fits.select(["function", *FACTORS]).rename_columns({"function": "workload"}).to_pylist()
+        sources["workload_summaries"] = pa.Table.from_pylist(factors, TABLES["workload_summaries"])
     tables = {}
     for name, schema in TABLES.items():
         rows = sources.get(name)

@@ -32,14 +32,12 @@ class Measurement:
         at: End of the interval in seconds.
         interval: Length of the interval.
         usage: Mean CPU (cores) and memory (bytes) of each node, shape (n_nodes, 2).
-        deviation: Their standard deviations.
         busy_seconds: Total running time of the activations in each pod.
     """
 
     at: float
     interval: float
     usage: Floats
-    deviation: Floats
     busy_seconds: Floats
 
 
@@ -253,22 +251,21 @@ def replay_scenario(
 
 
 class _Meter:
-    """Computes each node's mean usage and its standard deviation per interval from running totals."""
+    """Computes each node's mean usage per interval from running totals."""
 
     def __init__(self, state: ReplayState, step: float) -> None:
         self._state, self._step, self._last = state, step, 0.0
         self.due = step
-        self._seconds, self._squares = state.usage_integral.copy(), state.usage_square_integral.copy()
+        self._seconds = state.usage_integral.copy()
         self._busy = state.busy_seconds.copy()
 
     def read(self, at: float) -> Measurement:
-        """Return each simulated node's mean CPU and memory usage, and its standard deviation, since the last call."""
+        """Return each simulated node's mean CPU and memory usage since the last call."""
         state, elapsed = self._state, at - self._last
         events.update_integrals(state, at)
         usage = (state.usage_integral - self._seconds) / elapsed
-        squares = (state.usage_square_integral - self._squares) / elapsed
         busy_seconds = state.busy_seconds - self._busy
-        self._seconds, self._squares = state.usage_integral.copy(), state.usage_square_integral.copy()
+        self._seconds = state.usage_integral.copy()
         self._busy = state.busy_seconds.copy()
         self._last, self.due = at, at + self._step
-        return Measurement(at, elapsed, usage, np.sqrt(np.maximum(squares - usage**2, 0.0)), busy_seconds)
+        return Measurement(at, elapsed, usage, busy_seconds)

@@ -8,7 +8,6 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from benchmarks.placement.replay.baselines import score_load_variation
 from benchmarks.placement.replay.events import ReplayInput
 from benchmarks.placement.replay.policy_registry import POLICIES
 from benchmarks.placement.replay.run import summarize_replay
@@ -112,7 +111,7 @@ THREE = make_scenario(
 
 
 def test_policies_without_pairs_co_locate_the_interfering_pods():
-    for name in ("as-happened", "least-loaded", "load-variation"):
+    for name in ("as-happened", "least-loaded"):
         outcome, _ = simulate(name, THREE)
         # a and b together: 20 s for 10 s of work; c alone: 10 s.
         assert outcome.mean == pytest.approx((2 + 2 + 1) / 3)
@@ -185,7 +184,7 @@ def random_scenario(seed):
 
 def test_capacity_and_minimum_durations_are_respected():
     scenario = random_scenario(0)
-    for name in ("least-loaded", "predecessor", "load-variation", "advised", "oracle"):
+    for name in ("least-loaded", "predecessor", "least-used", "advised", "oracle"):
         replayed = simulate(name, scenario)[1]
         node = replayed.node
         for at in np.unique(np.concatenate((scenario.pods.created, replayed.placed[node >= 0]))):
@@ -208,15 +207,11 @@ def test_replay_is_deterministic():
         assert first == again
 
 
-def test_the_score_of_load_variation_risk_balancing():
-    # CPU of 10 cores: mean (4 + 1) / 10 = .5, deviation .2: risk .35; memory: mean .8, deviation 0: risk .4.
-    capacity = np.array([[10.0, 100.0]])
-    scores = score_load_variation(np.array([[4.0, 70.0]]), np.array([[2.0, 0.0]]), np.array([1.0, 10.0]), capacity)
-    assert scores.tolist() == [60.0]
-    # Means beyond the node count as full: (1 + .2) / 2.
-    assert score_load_variation(
-        np.array([[12.0, 0.0]]), np.array([[2.0, 0.0]]), np.array([1.0, 0.0]), capacity
-    ).tolist() == [40.0]
+def test_least_used_joins_two_idle_pods_rather_than_one_busy_pod():
+    pods = [(0, 0, np.inf, 0.5, 0), (1, 1, np.inf, 0.5, 1), (1, 400, np.inf, 0.5, 1), (2, 401, np.inf, 0.5, 1)]
+    scenario = make_scenario(pods, [(0, 2, 450)], SLOWS, length=500.0)
+    busy, *others = simulate("least-used", scenario)[1].node.tolist()
+    assert others == [1 - busy] * 3
 
 
 def speeds(shape, *runs):
@@ -263,9 +258,9 @@ def test_concurrency_is_averaged_over_the_last_hour():
         policy.on_pod_added(pod, pod)
     zeros = np.zeros((2, 2))
     for at, first in ((300.0, 1.0), (600.0, 0.0)):
-        policy.on_measurement(Measurement(at, 300.0, zeros, zeros, np.array([300.0 * first, 60.0, 0.0])))
+        policy.on_measurement(Measurement(at, 300.0, zeros, np.array([300.0 * first, 60.0, 0.0])))
     assert policy.choose(2, np.ones(2, np.bool_), 600.0) == 1
-    policy.on_measurement(Measurement(3900.0, 3300.0, zeros, zeros, np.array([0.0, 660.0, 0.0])))
+    policy.on_measurement(Measurement(3900.0, 3300.0, zeros, np.array([0.0, 660.0, 0.0])))
     assert policy.choose(2, np.ones(2, np.bool_), 3900.0) == 0
 
 

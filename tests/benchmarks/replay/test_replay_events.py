@@ -99,7 +99,6 @@ def test_usage_is_integrated_over_time():
     state = replay_all(workload, [0])
     replay.update_integrals(state, 4.0)
     assert state.usage_integral[0].tolist() == pytest.approx([4.0, 40.0])
-    assert state.usage_square_integral[0].tolist() == pytest.approx([1.0 + 4.0 + 1.0, 400.0])
     assert state.busy_seconds.tolist() == pytest.approx([4.0])
 
 

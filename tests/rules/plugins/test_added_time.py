@@ -1,4 +1,4 @@
-"""The placement of services and Jobs by the time that they add, and the guards for their availability."""
+"""The placement of services, Jobs and functions by the time that they add, and the guards for their availability."""
 
 import math
 from collections import Counter
@@ -218,3 +218,49 @@ def test_two_webhook_replicas_send_few_pods_of_a_burst_to_one_node():
         named = weights(msgspec.json.decode(result.decision.document, type=Recommendation))
         first_choices.update(name for name, weight in named.items() if weight == 100)
     assert 0 < first_choices["n0"] <= 8 and max(first_choices.values()) <= 8
+
+
+def functions_with_factors(**changes) -> Scenario:
+    factors = {
+        "guest/f": (0.1, 2.0),
+        "guest/noisy": (0.0, 3.0),
+        "guest/frail": (0.05, 0.0),
+        "guest/rare": (None, None),
+    }
+    return Scenario(
+        [node(name) for name in "ABCD"],
+        pods=[running_pod("guest/noisy", "A"), running_pod("guest/frail", "B"), running_pod("guest/rare", "C")],
+        functions=tuple(factors),
+        summaries={name: {"sensitivity": first, "pressure": second} for name, (first, second) in factors.items()},
+        **changes,
+    )
+
+
+def relative_times(scenario: Scenario) -> dict[str, float]:
+    return {ranked.name: 100 / ranked.score for ranked in scenario.advise(pod("guest/f")).nodes}
+
+
+def test_functions_that_never_met_cost_sensitivity_times_pressure():
+    """The function rare has the mean sensitivity of 0.05 and the mean pressure of 1."""
+    expected = {"A": 1 + 0.1 * 3, "B": 1 + 0.05 * 2, "C": 1 + 0.1 * 1 + 0.05 * 2, "D": 1}
+    assert relative_times(functions_with_factors()) == pytest.approx(expected, abs=0.003)
+    recommendation = functions_with_factors().advise(pod("guest/f"))
+    assert not recommendation.avoided
+    assert "adds 1.3 times its time alone on the fastest node type" in recommendation.nodes[-1].reasons
+
+
+def test_the_estimate_of_a_pair_replaces_the_product_of_its_factors():
+    slowdowns = {("guest/f", "guest/noisy"): {"slowdown": 0.15, "probability": 1.0}}
+    assert relative_times(functions_with_factors(slowdowns=slowdowns))["A"] == pytest.approx(1.15, abs=0.003)
+
+
+def test_an_unlikely_pair_gets_the_mean_of_its_estimate_and_its_factors():
+    slowdowns = {("guest/f", "guest/noisy"): {"slowdown": 0.02, "probability": 0.1}}
+    assert relative_times(functions_with_factors(slowdowns=slowdowns))["A"] == pytest.approx(1.16, abs=0.003)
+
+
+def test_a_victim_counts_with_its_duration_alone_and_not_with_its_slowed_median():
+    """One activation of f lasts as long as four of frail."""
+    medians = {("guest/f", ""): 100.0, ("guest/frail", ""): 100.0}
+    scenario = functions_with_factors(medians=medians, baselines={("guest/frail", "t1"): 25.0})
+    assert relative_times(scenario)["B"] == pytest.approx(1 + 4 * 0.05 * 2, abs=0.003)

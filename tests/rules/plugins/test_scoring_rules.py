@@ -542,10 +542,12 @@ def test_expected_slowdown_averages_over_both_cases():
         ("hello", "nil"): {"slowdown": -0.1, "probability": 0.0},
         ("hello", "still"): {"slowdown": 0.03, "probability": 0.0},
     }
-    table = Scenario([node("A")], slowdowns=pairs).view().pairs
+    view = Scenario([node("A")], slowdowns=pairs).view()
+    table = view.pairs
+    expected = table.expected_slowdown(np.arange(len(table)), view.functions)
     others = (table.names[i] for i in table.aggressor)
     # batch is 0.5 or 0. dim is 0.5, like batch, or 0.02. The others have their estimate, but at least 0.
-    assert dict(zip(others, table.expected_slowdown(np.arange(len(table))), strict=True)) == pytest.approx(
+    assert dict(zip(others, expected, strict=True)) == pytest.approx(
         {"batch": 0.4, "dim": 0.2 * 0.5 + 0.8 * 0.02, "nil": 0.0, "still": 0.03}
     )
 

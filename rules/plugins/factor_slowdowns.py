@@ -1,0 +1,71 @@
+"""Predicts the slowdowns between a function and all its neighbours from their sensitivity and pressure.
+
+One activation of a function a lengthens those of a function v by about ``sensitivity[v] * pressure[a]``. This covers
+the pairs that have no estimate of their own, such as those that never met.
+"""
+
+from typing import NamedTuple
+
+import numpy as np
+
+from featurestore.array_types import Floats
+from rules.view.function_arrays import MEDIUM
+from rules.view.view import View
+
+
+class Traits(NamedTuple):
+    """What the slowdowns of each function depend on, shape (n_functions,).
+
+    An unknown value is replaced by a typical one. Other workloads have a sensitivity and a pressure of 0.
+
+    Attributes:
+        duration_ms: The duration without interference. A median would include the slowdowns, and so understate the
+            harm to a function that slows itself: its longer activations overlap more, which lengthens them again.
+    """
+
+    sensitivity: Floats
+    pressure: Floats
+    duration_ms: Floats
+
+
+def get_traits(view: View) -> Traits:
+    """Return the traits of all functions (cached)."""
+    return view.pairs.memo.get_or_compute(("traits", len(view.functions)), lambda: _collect_traits(view))
+
+
+def _collect_traits(view: View) -> Traits:
+    functions = view.functions
+    fitted = view.latency.baselines.typical_ms
+    fitted = np.pad(fitted, (0, len(functions) - len(fitted)), constant_values=np.nan)
+    duration_ms = np.where(fitted > 0, fitted, np.where(functions.p50 > 0, functions.p50, np.nan))
+    return Traits(
+        sensitivity=_fill_with_mean(functions.sensitivity, 0.0) * ~functions.is_workload,
+        pressure=np.nan_to_num(functions.pressure, nan=1.0) * ~functions.is_workload,
+        duration_ms=np.exp(_fill_with_mean(np.log(duration_ms), 0.0)),
+    )
+
+
+def _fill_with_mean(values: Floats, default: float) -> Floats:
+    is_known = np.isfinite(values)
+    return np.where(is_known, values, values[is_known].mean() if is_known.any() else default)
+
+
+def predict_slowdowns(function: int, view: View) -> tuple[Floats, Floats]:
+    """Return, by node, the slowdown that one activation of a function would suffer, and the cost that it would cause.
+
+    That cost is the sum of the relative slowdowns of the neighbours' activations, weighted by their importance.
+    """
+    traits = get_traits(view)
+    pressure, exposure = view.memo.get_or_compute("factors by node", lambda: _sum_by_node(traits, view))
+    caused = traits.pressure[function] * traits.duration_ms[function] * exposure
+    return traits.sensitivity[function] * pressure, caused
+
+
+def _sum_by_node(traits: Traits, view: View) -> tuple[Floats, ...]:
+    """Sum the pressure of the running activations, and the weighted sensitivity of those that start in 1 ms."""
+    function, entries = view.pods.running.flatten()
+    exposure = traits.sensitivity * view.functions.importance / MEDIUM / traits.duration_ms
+    return tuple(
+        np.bincount(entries.node, entries.concurrency * values.take(function), len(view.nodes)).astype(np.float64)
+        for values in (traits.pressure, exposure)
+    )
