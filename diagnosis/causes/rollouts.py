@@ -14,7 +14,7 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
-from scipy.spatial import KDTree
+import scipy
 
 from featurestore.arrow_conversion import to_floats, to_frame, to_micros
 from featurestore.incidents.history.claims import ClaimedTime, mark_windows
@@ -227,7 +227,7 @@ def _measure_rise(old: pd.DataFrame, new: pd.DataFrame, column: str) -> "pd.Seri
         candidates = old[old["node_type"] == node_type]
     known, wanted = (rows[list(_CALIPERS)].to_numpy(float) / list(_CALIPERS.values()) for rows in (candidates, new))
     # For a missing match, the tree returns the position after its last point.
-    _, matches = KDTree(known).query(wanted, _MATCHES, p=np.inf, distance_upper_bound=1.0)
+    _, matches = scipy.spatial.KDTree(known).query(wanted, _MATCHES, p=np.inf, distance_upper_bound=1.0)
     matched = np.append(candidates[column], np.nan)[matches]
     return pd.Series(new[column].to_numpy() - np.median(matched, axis=1), new.index)
 

@@ -15,8 +15,8 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
+import scipy
 from msgspec.structs import replace
-from scipy import special
 
 from featurestore import microseconds
 from featurestore.array_types import Floats, Ints
@@ -451,7 +451,7 @@ def estimate_mean(times: Ints, totals: Floats, weights: Floats) -> MeasuredValue
     total, weight = (np.bincount(block, values[is_known]) for values in (totals, weights))
     mean = total.sum() / weight.sum()
     error = np.std(total - mean * weight, ddof=1) / weight.mean() / np.sqrt(n_blocks)
-    return MeasuredValue(float(mean), float(special.stdtrit(n_blocks - 1, 0.95) * error))
+    return MeasuredValue(float(mean), float(scipy.special.stdtrit(n_blocks - 1, 0.95) * error))
 
 
 def measure_latencies(windows: pa.Table) -> dict[str, Latency]:

@@ -467,16 +467,19 @@ def _list_rollouts(revisions: Iterable[SlowRevision], loss: pa.Table) -> Iterato
 
 def group_neighbours(pairs: pd.DataFrame, workloads: pd.DataFrame, subjects: Iterable[Subject]) -> list[Neighbours]:
     """Group the assessed pairs that shared a node and are not among the findings by victim, verdict and reason."""
-    have_met = pairs["activations"] > 0
+    pairs = pairs[pairs["activations"] > 0]
     is_skipped = pairs["victim"].isin(workloads.loc[~workloads["assessed"], "workload"])
     accused = {(subject.victim, subject.aggressor) for subject in subjects}
     is_finding = pairs["verdict"].eq(Verdict.FOUND) | pd.MultiIndex.from_frame(pairs[["victim", "aggressor"]]).isin(
         accused
     )
-    pairs = pairs[have_met & ~is_skipped & ~is_finding]
-    by_reason = pairs.groupby(["victim", "reason", "verdict"], as_index=False)
+    pairs = pairs[~is_skipped & ~is_finding]
+    aggressors_by_group = defaultdict(list)
+    rows = pairs[["victim", "reason", "verdict", "aggressor"]].dropna().to_numpy().tolist()
+    for victim, code, verdict, aggressor in sorted(rows):
+        aggressors_by_group[victim, code, verdict].append(aggressor)
     groups = []
-    for victim, code, verdict, aggressors in by_reason["aggressor"].agg(sorted).to_numpy():
+    for (victim, code, verdict), aggressors in aggressors_by_group.items():
         reason = Reason(code)
         groups.append(Neighbours(victim, Verdict(verdict), reason, reason.explanation, aggressors))
     return groups

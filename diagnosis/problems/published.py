@@ -256,8 +256,7 @@ def _profile_functions(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
 
 
 def _for_all_node_types(table: pa.Table) -> pd.DataFrame:
-    rows = to_frame(table)
-    return rows[rows["node_type"].fillna("").eq("")]
+    return to_frame(table.filter(pc.equal(pc.fill_null(table["node_type"].cast(pa.string()), ""), "")))
 
 
 def _select_cluster(snapshot: Snapshot, name: str, cluster: str) -> pa.Table:

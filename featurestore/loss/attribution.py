@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
-from scipy import optimize
+import scipy
 
 from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import to_records
@@ -131,7 +131,7 @@ def split_loss(
     is_exposed = (exposure > _QUIET_ACTIVITY) & ~is_quiet[:, None]
     reference = _measure_reference_activity(rows, activity, work * is_quiet)
     exposed_work = np.maximum(reach - reference, 0.0) * is_exposed * work[:, None]
-    sizes, _ = optimize.nnls(exposed_work, excess, maxiter=1_000)
+    sizes, _ = scipy.optimize.nnls(exposed_work, excess, maxiter=1_000)
     predicted = exposed_work * (sizes + 1e-3 * sizes.max() + 1e-30)
     shares = divide(predicted, predicted.sum(axis=1, keepdims=True))
     remainder = excess - _sum_typical(predicted, excess)

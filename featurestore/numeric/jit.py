@@ -5,13 +5,14 @@ import os
 import shutil
 import tempfile
 from collections.abc import Callable
+from functools import cache, wraps
 from pathlib import Path
-from typing import ParamSpec, TypeVar, cast
-
-from numba import njit
+from typing import Any, ParamSpec, TypeVar, cast
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
+
+_KERNELS: list[object] = []
 
 
 def _copy_precompiled_kernels() -> None:
@@ -34,8 +35,26 @@ def jit(function: Callable[_P, _R]) -> Callable[_P, _R]:
     Every kernel delays the first run after an installation. Use one only where NumPy or SciPy would be several times
     slower, write it as scalar loops, and always call it with the same argument types.
     """
+
+    @wraps(function)
+    def kernel(*args: _P.args, **kwargs: _P.kwargs) -> _R:
+        return cast(_R, _create_dispatcher(function)(*args, **kwargs))
+
+    _KERNELS.append(kernel)
+    return kernel
+
+
+@cache
+def _create_dispatcher(function: Callable[..., object]) -> Any:
+    from numba import njit  # Slow to import, and a run that fits nothing calls no kernel.
+
+    # Compiled code can call only dispatchers, so these replace the kernels that the function refers to.
+    for name in function.__code__.co_names:
+        callee: Any = function.__globals__.get(name)
+        if any(callee is kernel for kernel in _KERNELS):
+            function.__globals__[name] = _create_dispatcher(callee.__wrapped__)
     _copy_precompiled_kernels()
     try:
-        return cast(Callable[_P, _R], njit(function, cache=True, nogil=True, error_model="numpy"))
+        return njit(function, cache=True, nogil=True, error_model="numpy")
     except RuntimeError:  # Numba found no writable cache directory.
-        return cast(Callable[_P, _R], njit(function, nogil=True, error_model="numpy"))
+        return njit(function, nogil=True, error_model="numpy")

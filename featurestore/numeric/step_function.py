@@ -6,6 +6,7 @@ from functools import cached_property
 import numpy as np
 
 from featurestore.array_types import Floats, Ints
+from featurestore.numeric.step_function_jit import add_integral
 
 #: Values are stored as integer multiples of the inverse of this number.
 _RESOLUTION = 4096
@@ -71,7 +72,9 @@ class StepFunction:
 
     def mean(self, start: Ints, end: Ints) -> Floats:
         """Return the mean over each interval, or 0 for an empty one."""
-        area = self.integral(end) - self.integral(start)
+        area = np.zeros(len(start), np.int64)
+        for time, sign in ((end, 1), (start, -1)):
+            add_integral(self.times, *self._integral_lines, np.ascontiguousarray(time, np.int64), sign, area)
         mean: Floats = area / (np.maximum(end - start, 1) * _RESOLUTION)
         return mean
 

@@ -127,7 +127,7 @@ def _score_sides(estimates: pd.DataFrame, factors: pd.DataFrame, role: str) -> p
     partner = "aggressor" if role == "victim" else "victim"
     # A neighbour whose factor is unknown counts as an average one.
     partners = factors[other].astype(float)
-    has_met = partners.index.isin(estimates[partner])
+    has_met = partners.index.isin(estimates[partner].unique())
     partners = partners[has_met | partners.notna()].fillna(1.0 if role == "victim" else partners.mean()).dropna()
     listed = estimates[estimates["status"].isin([PairStatus.OBSERVED, PairStatus.PREDICTED])]
     listed = listed.assign(factor=partners.reindex(listed[partner]).to_numpy())

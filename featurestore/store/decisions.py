@@ -182,6 +182,9 @@ def update_outcomes(con: DuckDBPyConnection, now: datetime) -> int:
     Only recent decisions without a pod, and decisions whose pod is running or ended recently, are processed.
     """
     con.execute(_SELECT_PENDING, {"now": now, "waits": MAX_SCHEDULING_DELAY, "late": LATE_DATA_WINDOW})
+    if con.execute("SELECT count(*) FROM pending").fetchall() == [(0,)]:
+        con.execute("DROP TABLE pending")
+        return 0
     con.execute(_MATCH_PODS, {"slack": CLOCK_TOLERANCE, "waits": MAX_SCHEDULING_DELAY})
     con.register("by_prefix", _match_generated_names(con))
     con.execute(_SELECT_PLACED)

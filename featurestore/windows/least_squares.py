@@ -3,8 +3,8 @@
 from collections.abc import Callable
 
 import numpy as np
+import scipy
 from scipy import sparse
-from scipy.sparse.linalg import splu
 
 from featurestore.array_types import Floats, Ints
 
@@ -39,7 +39,7 @@ def build_effect_remover(pod: Ints, window: Ints) -> Callable[[Floats], Floats]:
     # The normal equations determine only differences between pods, so a tiny ridge selects one solution.
     normal = (transposed @ dummies).astype(np.float64)
     normal.setdiag(normal.diagonal() + 1e-5)
-    solve = splu(normal, diag_pivot_thresh=0, options={"SymmetricMode": True}).solve
+    solve = scipy.sparse.linalg.splu(normal, diag_pivot_thresh=0, options={"SymmetricMode": True}).solve
 
     def remove_effects(columns: Floats) -> Floats:
         effects: Floats = dummies @ solve(transposed @ columns).astype(columns.dtype)

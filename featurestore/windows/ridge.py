@@ -9,7 +9,8 @@ References:
 from dataclasses import dataclass
 
 import numpy as np
-from scipy import linalg, optimize
+import scipy
+from scipy import linalg
 
 from featurestore.array_types import Floats, Ints
 from featurestore.windows.least_squares import MAX_PERSISTENCE, MIN_NOISE_SD, summing
@@ -66,7 +67,7 @@ def _solve(precision: Floats, shift: Floats, n_signed: int) -> Floats:
     upper = np.linalg.cholesky(precision).T
     target = linalg.lapack.dtrtrs(upper, shift, trans=True)[0]
     corner = upper[n_signed:, n_signed:]
-    constrained, _ = optimize.nnls(corner, target[n_signed:], maxiter=1_000)
+    constrained, _ = scipy.optimize.nnls(corner, target[n_signed:], maxiter=1_000)
     target[n_signed:] = corner @ constrained
     effects: Floats = linalg.lapack.dtrtrs(upper, target)[0]
     effects[n_signed:] = constrained

@@ -15,8 +15,8 @@ def test_days_are_consecutive_and_activation_ids_are_unique(monkeypatch):
     # For so few activations, Python is faster than compiling the kernels.
     for module in (cluster, event_loop):
         for name, value in vars(module).items():
-            if hasattr(value, "py_func"):
-                monkeypatch.setattr(module, name, value.py_func)
+            if hasattr(value, "__wrapped__"):
+                monkeypatch.setattr(module, name, value.__wrapped__)
     first, second = histories.generate_history(4_000, END, days=2, functions=10, nodes=3)
 
     assert pc.min(first["start"]).as_py() == END - timedelta(days=2)

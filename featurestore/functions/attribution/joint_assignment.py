@@ -27,7 +27,7 @@ References:
 from typing import NamedTuple
 
 import numpy as np
-from scipy import special
+import scipy
 
 from featurestore.array_types import Floats, Ids, Ints, Mask
 from featurestore.functions.attribution import joint_assignment_jit
@@ -142,10 +142,10 @@ def draw_assignments(requests: Requests, pods: Pods, span: tuple[int, int], step
             np.mean([run.log_likelihood.sum() for run in runs if run.hypothesis == each]) for each in _RULE_BASED
         ]
         log_weight = _HYPOTHESIS_WEIGHT * (np.array(evidence) - random_run.log_likelihood.sum())
-        n_random = round(N_DRAWS * special.expit(-special.logsumexp(log_weight)))
+        n_random = round(N_DRAWS * scipy.special.expit(-scipy.special.logsumexp(log_weight)))
         if n_random == N_DRAWS or len(runs) == len(_RULE_BASED) + _REPEATS:
             break
-        hypothesis = _RULE_BASED[rng.choice(len(_RULE_BASED), p=special.softmax(log_weight))]
+        hypothesis = _RULE_BASED[rng.choice(len(_RULE_BASED), p=scipy.special.softmax(log_weight))]
         runs.append(_run_filter(replay, busy, hypothesis, rng))
     draws = _combine_runs(replay, runs, N_DRAWS - n_random)
     if n_random:
@@ -230,7 +230,7 @@ def _combine_runs(replay: Replay, runs: list[_Run], n_draws: int) -> Ids:
     distance_s = replay.step * np.abs(np.arange(1 - len(replay.target), len(replay.target)))
     kernel = _RUN_WEIGHT + _NEARBY_WEIGHT * np.exp(-distance_s / _NEARBY_S)
     scores = np.column_stack([np.convolve(kernel, run.log_likelihood, "valid") for run in runs])
-    weights = special.softmax(scores, axis=1)
+    weights = scipy.special.softmax(scores, axis=1)
     pods = np.stack([run.pods for run in runs], axis=1)
     draws = np.empty((len(replay.start), n_draws), np.int32)
     for interval, weight in enumerate(weights):

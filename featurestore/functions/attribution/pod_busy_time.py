@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
-from scipy import optimize
+import scipy
 
 from featurestore.array_types import Floats, Ids, Ints
 from featurestore.functions.attribution.pod_usage_samples import PodSamples
@@ -126,7 +126,7 @@ def _fit(cpu_time: Floats, alive: Floats, busy: Floats, mean_duration: float) ->
     total = np.nansum(cpu_time[complete], axis=1)
     busy = busy[complete]
     lifetime = alive[complete].sum(axis=1)
-    idle_cores = optimize.nnls(np.column_stack([busy, lifetime]), total)[0][1] if len(busy) > 3 else 0.0
+    idle_cores = scipy.optimize.nnls(np.column_stack([busy, lifetime]), total)[0][1] if len(busy) > 3 else 0.0
     idle_cores = min(idle_cores, float(np.quantile(cpu_time[is_measured] / alive[is_measured], 0.1)))
     cores = (total.sum() - idle_cores * lifetime.sum()) / busy.sum()
     if cores < _MIN_BUSY_CORES:

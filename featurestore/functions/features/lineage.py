@@ -14,8 +14,8 @@ from dataclasses import dataclass, replace
 import numpy as np
 import pandas as pd
 import pyarrow as pa
+import scipy
 from scipy import sparse
-from scipy.sparse.csgraph import connected_components
 
 from featurestore.array_types import Floats, Ids, Ints
 from featurestore.arrow_conversion import to_codes, to_mask, unique_strings
@@ -112,7 +112,7 @@ def _find_requests(records: pa.Table) -> Ids:
     parent = to_codes(records["parent_id"], ids)
     parent = np.where(parent >= 0, parent, own)
     links = sparse.csr_array((np.ones(len(own)), (own, parent)), (len(ids), len(ids)))
-    component: Ids = connected_components(links, directed=False)[1]
+    component: Ids = scipy.sparse.csgraph.connected_components(links, directed=False)[1]
     return component[own]
 
 

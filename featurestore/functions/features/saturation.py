@@ -23,8 +23,9 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 
 import numpy as np
+import scipy
 from numpy.typing import NDArray
-from scipy import sparse, special
+from scipy import sparse
 
 from featurestore.array_types import Floats, Ids, Ints, Mask
 from featurestore.arrow_conversion import factorize_rows
@@ -98,7 +99,7 @@ class NodeCapacity:
         excess = np.bincount(node, running * share) + own_share - 1.0
         spread = np.sqrt(np.bincount(node, running * share**2)) + 1e-9
         z = excess / spread
-        mean_excess = excess * special.ndtr(z) + spread * np.exp(-0.5 * z**2) / np.sqrt(2 * np.pi)
+        mean_excess = excess * scipy.special.ndtr(z) + spread * np.exp(-0.5 * z**2) / np.sqrt(2 * np.pi)
         slowdown: Floats = np.expm1(self.response * np.log1p(mean_excess))
         return slowdown
 

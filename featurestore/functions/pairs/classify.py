@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 import numpy as np
-from scipy import special
+import scipy
 
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.functions.pairs.factors import Factors
@@ -155,9 +155,11 @@ def classify_pairs(
     slowdown_p95 = np.where(tail[:, 0] > 0.5, (1.0 + typical) * np.exp(tail[:, 3]) - 1.0, slowdown)
 
     z = (estimate - np.log1p(options.min_effect)) / np.where(error > 0, error * mixture.error_scale, np.nan)
-    discovered = benjamini_hochberg(np.where(has_enough_data, special.ndtr(-z), np.nan), options.false_discovery)
+    discovered = benjamini_hochberg(
+        np.where(has_enough_data, scipy.special.ndtr(-z), np.nan), options.false_discovery
+    )
     placebo_z = pairs.placebo / np.where(pairs.placebo_se > 0, pairs.placebo_se, np.nan)
-    has_placebo_effect = benjamini_hochberg(special.ndtr(-placebo_z), options.placebo_level)
+    has_placebo_effect = benjamini_hochberg(scipy.special.ndtr(-placebo_z), options.placebo_level)
 
     has_local_effect = discovered | (probability >= THRESHOLDS.likely)
     is_victim_fitted = np.isin(pairs.victim, [fit.victim for fit in fits if not fit.reason])
@@ -252,7 +254,7 @@ def _weigh_tail_effects(fits: Sequence[SparseFit], pairs: PairEstimates) -> tupl
     n_pairs = max(sum(len(fit.columns) for fit in fits), len(values))
     share = 0.05
     for _ in range(30):
-        probability = special.expit(special.logit(share) + values[:, 0])
+        probability = scipy.special.expit(scipy.special.logit(share) + values[:, 0])
         share = (probability.sum() + with_effect) / (n_pairs + with_effect + without)
     values[:, 0] = probability
     examined_keys = np.concatenate([_pair_keys(fit.victim, fit.tail.aggressors) for fit in examined])

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 import numpy as np
-from scipy import special
+import scipy
 
 from featurestore.array_types import Floats, Mask
 from featurestore.functions.pairs.systematic_error import RELATIVE_ERROR, RELATIVE_ERROR_UP_TO, SYSTEMATIC_ERROR
@@ -202,10 +202,12 @@ def fit_mixture(estimate: Floats, error: Floats, min_effect: float, error_scale:
             interfering_weights = interfering_weights * (by_interfering_basis @ (share / marginal))
             interfering_weights += interfering_counts
             interfering_weights /= interfering_weights.sum()
-            shift = special.logit(share) - special.logit(TYPICAL_SHARE)
+            shift = scipy.special.logit(share) - scipy.special.logit(TYPICAL_SHARE)
             gradient = share * np.sum(interfering / marginal - 1) - shift / _SHIFT_SD**2
             curvature = len(estimate) * share * (1 - share) + 1 / _SHIFT_SD**2
-            share = float(np.clip(special.expit(special.logit(share) + gradient / curvature), 0.002, 0.95))
+            share = float(
+                np.clip(scipy.special.expit(scipy.special.logit(share) + gradient / curvature), 0.002, 0.95)
+            )
     return current()
 
 
@@ -244,7 +246,7 @@ def summarize_prediction(
     log_median = np.log(expected) - log_sd**2 / 2
     summary = np.empty((4, len(estimate)))
     for rows in _batches(len(estimate)):
-        below = special.ndtr((np.log(_CELL_EDGES[1:-1]) - log_median[rows, None]) / log_sd[rows, None])
+        below = scipy.special.ndtr((np.log(_CELL_EDGES[1:-1]) - log_median[rows, None]) / log_sd[rows, None])
         prior = np.diff(below, axis=1, prepend=0.0, append=1.0) + 1e-12
         masses = grid_likelihood(estimate[rows], error[rows]) * prior
         summary[:, rows] = _summarize_masses(masses / masses.sum(axis=1, keepdims=True), min_effect < GRID, interval)
@@ -274,7 +276,7 @@ def _add_tail_effects(masses: Floats, tail: Floats) -> None:
         log_sd * np.exp(log_mean), np.sqrt(np.maximum(masses[rows] @ GRID[:, None] ** 2 - typical**2, 0.0))
     )
     total = typical + np.exp(log_mean)
-    below = special.ndtr(np.log(np.maximum(_CELL_EDGES[1:-1], 1e-9) / total) / (spread / total))
+    below = scipy.special.ndtr(np.log(np.maximum(_CELL_EDGES[1:-1], 1e-9) / total) / (spread / total))
     masses[rows] += probability * (np.diff(below, axis=1, prepend=0.0, append=1.0) - masses[rows])
 
 

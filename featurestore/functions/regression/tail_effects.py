@@ -20,7 +20,7 @@ The scorecard's case "tail only" needs this module. Without it, harmful pairs ar
 from dataclasses import dataclass
 
 import numpy as np
-from scipy import special
+import scipy
 from scipy.sparse import csc_array, csr_array
 
 from featurestore.array_types import Floats, Ints
@@ -35,7 +35,8 @@ _SLOWDOWNS = np.geomspace(1.0, 22.0, 10)
 #: Log of the mean slowdown at each grid point, shape (n_slowdowns, n_shares).
 _LOG_MEAN = np.log(np.outer(_SLOWDOWNS, _SHARES))
 #: The prior of the mean slowdown is log-normal with a median of 40 %.
-_LOG_PRIOR = special.log_softmax(-0.5 * (_LOG_MEAN - np.log(0.4)) ** 2)
+_LOG_PRIOR = -0.5 * (_LOG_MEAN - np.log(0.4)) ** 2
+_LOG_PRIOR -= np.log(np.exp(_LOG_PRIOR).sum())
 #: The log mean slowdown has at least this standard deviation, because G is only approximate for large slowdowns.
 _MIN_LOG_SD = 0.4
 #: An aggressor is selected if its log likelihood ratio exceeds the first value, or the second in one of several
@@ -178,7 +179,7 @@ class _Search:
             independent = [by_column @ np.log((1 - q) ** 2 + q * (1 - q) * by_one + q**2 * by_all) for q in _SHARES]
             log_likelihood = np.logaddexp(log_likelihood, np.dstack(independent)) - np.log(2.0)
         without = np.log(1.0 - _SHARES + _SHARES * by_selected)
-        log_prior = _LOG_PRIOR + special.log_softmax(without.sum(axis=0)) + np.log(len(_SHARES))
+        log_prior = _LOG_PRIOR + scipy.special.log_softmax(without.sum(axis=0)) + np.log(len(_SHARES))
         baseline = (by_column @ without[rows])[:, None]
         return log_likelihood - baseline, log_prior + log_likelihood - baseline
 

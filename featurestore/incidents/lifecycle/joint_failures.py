@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 import numpy as np
-from scipy.special import pdtrc
+import scipy
 
 from featurestore.incidents.lifecycle.exits import SKEW_S, Casualty, ExitKind, find_running
 from pipeline.node_timeline import LOOP_GAP_S, SETTLED_S, NodeTimeline
@@ -78,7 +78,7 @@ def is_joint_failure(timeline: NodeTimeline, casualty: Casualty) -> bool:
     restarts = timeline.first_restarts
     span_s = max(restarts[-1][0] - restarts[0][0], LOOP_GAP_S)
     expected = (len(restarts) - companions - 1) * 2 * _find_margin(timeline) / span_s
-    return bool(pdtrc(companions - 1, expected) < _MAX_CHANCE)
+    return bool(scipy.special.pdtrc(companions - 1, expected) < _MAX_CHANCE)
 
 
 def _find_margin(timeline: NodeTimeline) -> float:

@@ -25,8 +25,9 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
+import scipy
 from numpy.typing import NDArray
-from scipy import linalg, optimize
+from scipy import linalg
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.numeric.linalg import Cholesky
@@ -298,7 +299,7 @@ class Comparison:
         target = linalg.lapack.dtrtrs(lower, shift[order], lower=True)[0]
         is_free = ~self.non_negative
         if first < len(order):
-            constrained, _ = optimize.nnls(lower[first:, first:].T, target[first:], maxiter=1_000)
+            constrained, _ = scipy.optimize.nnls(lower[first:, first:].T, target[first:], maxiter=1_000)
             is_free[order[first:]] = constrained > 0
         free = np.ix_(is_free, is_free)
         covariance = np.zeros_like(precision)

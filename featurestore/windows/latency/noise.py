@@ -10,7 +10,8 @@ References:
 from dataclasses import dataclass
 
 import numpy as np
-from scipy import linalg, optimize, special
+import scipy
+from scipy import linalg
 
 from featurestore.array_types import Floats, Ints
 
@@ -101,7 +102,7 @@ def fit_noise_model(residual: Floats, gap: Floats, noise: Floats) -> NoiseModel:
     noise = noise[:_MAX_ROWS]
 
     def to_model(parameters: Floats) -> NoiseModel:
-        persistence = special.expit(parameters[0])
+        persistence = scipy.special.expit(parameters[0])
         drift_ratio = np.exp(parameters[1])
         return NoiseModel(float(persistence), float(drift_ratio))
 
@@ -116,5 +117,5 @@ def fit_noise_model(residual: Floats, gap: Floats, noise: Floats) -> NoiseModel:
     simplex = [[2.0, -1.0], [3.0, -1.0], [2.0, -2.5]]
     settings = {"initial_simplex": simplex, "xatol": 0.3, "fatol": 1.0, "maxfev": 40}
     bounds = [(0.0, 5.0), (-5.0, 4.0)]
-    optimum = optimize.minimize(deviance, simplex[0], method="Nelder-Mead", bounds=bounds, options=settings)
+    optimum = scipy.optimize.minimize(deviance, simplex[0], method="Nelder-Mead", bounds=bounds, options=settings)
     return to_model(optimum.x)

@@ -13,7 +13,8 @@ References:
 from collections.abc import Iterator
 
 import numpy as np
-from scipy import optimize, sparse
+import scipy
+from scipy import sparse
 
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.functions.pairs.mixture import CELL_WIDTH, GRID
@@ -139,7 +140,9 @@ def fit_prior(victim: Ints, neighbours: Neighbours, likelihood: Floats) -> Float
         held_out = fold == number
         included = (~held_out).astype(float)
         settings = {"maxiter": 60, "ftol": 1e-5}
-        coefficients = optimize.minimize(loss, coefficients, (included,), "L-BFGS-B", jac=True, options=settings).x
+        coefficients = scipy.optimize.minimize(
+            loss, coefficients, (included,), "L-BFGS-B", jac=True, options=settings
+        ).x
         prior[held_out] = np.concatenate(list(predict(coefficients)))[held_out]
     return prior
 

@@ -17,8 +17,7 @@ from dataclasses import dataclass, fields, replace
 
 import numpy as np
 import pandas as pd
-from scipy import ndimage, special
-from scipy.sparse.csgraph import connected_components
+import scipy
 
 from featurestore.array_types import Floats, Mask
 from featurestore.windows.latency.comparisons import (
@@ -346,7 +345,7 @@ def _find_remote_slowdowns(design: WindowDesign, over_time: ComparisonResult) ->
     workloads, columns, owner = np.unique(design.placebo_workload, return_index=True, return_inverse=True)
     changes = np.diff(design.placebos[:, columns], axis=0)
     changes /= np.linalg.norm(changes, axis=0) + 1e-12
-    count, schedule = connected_components(changes.T @ changes > _SAME_SCHEDULE)
+    count, schedule = scipy.sparse.csgraph.connected_components(changes.T @ changes > _SAME_SCHEDULE)
     slowdowns: dict[int, float] = {}
     for number in range(count):
         is_member = schedule == number
@@ -368,11 +367,11 @@ def _exceeds_chance(design: WindowDesign, over_time: ComparisonResult, fitted: F
     slowness = _measure_most_replicas(design, over_time)
     effect = fitted[is_busy].mean() - fitted[~is_busy].mean()
     threshold = np.median(slowness[~is_busy]) + _MIN_SHOWN_SHARE * effect
-    burst, n_bursts = ndimage.label(is_busy)
-    n_slow = np.sum(ndimage.mean(slowness, burst, np.arange(n_bursts) + 1) > threshold)
-    idle_means = ndimage.uniform_filter1d(slowness[~is_busy], is_busy.sum() // n_bursts)
+    burst, n_bursts = scipy.ndimage.label(is_busy)
+    n_slow = np.sum(scipy.ndimage.mean(slowness, burst, np.arange(n_bursts) + 1) > threshold)
+    idle_means = scipy.ndimage.uniform_filter1d(slowness[~is_busy], is_busy.sum() // n_bursts)
     chance = np.mean(idle_means > threshold)
-    return bool(special.bdtrc(n_slow - 1, n_bursts, chance) <= _MAX_CHANCE)
+    return bool(scipy.special.bdtrc(n_slow - 1, n_bursts, chance) <= _MAX_CHANCE)
 
 
 def _measure_most_replicas(design: WindowDesign, over_time: ComparisonResult) -> Floats:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
-from scipy import optimize
+import scipy
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.numeric.minutes import MINUTES_PER_HOUR
@@ -112,7 +112,7 @@ def _fit_covariates(rows: VictimRows, total: Floats, work: Floats, covariates: F
     columns -= (averaging(pod) @ columns)[pod]
     # The added rows are a weak ridge, for the covariates that hardly vary.
     columns = np.vstack([columns, 0.1 * np.eye(x.shape[1], columns.shape[1])])
-    effects, _ = optimize.nnls(columns[:, :-1], columns[:, -1], maxiter=1_000)
+    effects, _ = scipy.optimize.nnls(columns[:, :-1], columns[:, -1], maxiter=1_000)
     return np.asarray((covariates.clip(x.min(axis=0), x.max(axis=0)) - x.mean(axis=0)) @ effects)
 
 

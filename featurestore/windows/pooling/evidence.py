@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
-from scipy import sparse, special
+import scipy
+from scipy import sparse
 
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.records.verdicts import Signal
@@ -190,7 +191,7 @@ def pool_estimates(
 
 def build_interval(slowdown: "pd.Series[float]", error: "pd.Series[float]", options: WindowOptions) -> pd.DataFrame:
     """Return the columns slowdown, low and high: ``slowdown ± z * hypot(error, RELATIVE_ERROR * slowdown)``."""
-    z_score = special.ndtri((1 + options.interval) / 2)
+    z_score = scipy.special.ndtri((1 + options.interval) / 2)
     margin = z_score * np.hypot(error, RELATIVE_ERROR * slowdown)
     sizes = pd.DataFrame({"slowdown": slowdown, "low": slowdown - margin, "high": slowdown + margin})
     return sizes.clip(lower=0.0)

@@ -8,7 +8,7 @@ from dataclasses import fields
 
 import numpy as np
 import pandas as pd
-from scipy import special
+import scipy
 
 from featurestore.records.verdicts import THRESHOLDS
 from featurestore.windows.cluster_fit import ClusterFit
@@ -105,7 +105,7 @@ def estimate_waiting(evidence: pd.DataFrame, options: WindowOptions) -> pd.DataF
     is_fitted = evidence["is_fitted"]
     pairs = build_interval(rise, error, options)
     # P(rise > MIN_EFFECT) = Phi((estimate - MIN_EFFECT) / error)
-    pairs["probability"] = special.ndtr((rise - MIN_EFFECT) / error).where(is_fitted)
+    pairs["probability"] = scipy.special.ndtr((rise - MIN_EFFECT) / error).where(is_fitted)
     pairs["added_wait"] = pairs["slowdown"] * evidence["stretch"]
     pairs["is_steady"] = is_fitted & ~evidence["varies"]
     for bound in ("low", "high"):
