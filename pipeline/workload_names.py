@@ -41,3 +41,8 @@ class WorkloadName(NamedTuple):
 def replace_names(text: str, rename: Callable[[str], str]) -> str:
     """Apply a function to each workload's name in a sentence."""
     return NAME_IN_TEXT.sub(lambda match: rename(match[0]), text)
+
+
+def region_function_name(namespace: str, stream_job: str, region: int) -> str:
+    """Return the name under which the interference model treats a stream job's consistent region as a function."""
+    return f"{REGION_PREFIX}{namespace}/{stream_job}/{region}"

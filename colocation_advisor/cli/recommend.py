@@ -222,7 +222,7 @@ def _render(
     from colocation_advisor.report.recommendation import describe_node, format_recommendation
     from colocation_advisor.report.release import outline_release
     from colocation_advisor.report.terminal import render_outline
-    from diagnosis.findings.ranking import omit_kinds
+    from diagnosis.findings.short_names import omit_kinds
     from jobs.runtime.json_conversion import escape_unprintable
 
     if output is RecommendationFormat.markdown:

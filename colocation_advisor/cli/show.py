@@ -36,6 +36,7 @@ from jobs.runtime.filter_validation import Dominant
 from jobs.runtime.text_wrapping import wrap_text
 from pipeline.errors import BadInput
 from pipeline.formats import format_minute
+from pipeline.optional_imports import defer_pandas
 from pipeline.times import parse_bounds
 
 if TYPE_CHECKING:
@@ -208,7 +209,7 @@ def interference(
 
 def _print_pairs(pairs: "pa.Table", snapshot: "Snapshot", wide: bool) -> None:
     """Print the table of pairs and its legend."""
-    rows = pairs.to_pylist()
+    rows = _list_rows(pairs)
     if wide:
         _print_table(pairs, Format.table, "interference")
     else:
@@ -231,10 +232,13 @@ def _print_pairs(pairs: "pa.Table", snapshot: "Snapshot", wide: bool) -> None:
 
 def _describe_measured_latency(rows: Sequence[Mapping[str, Any]], snapshot: "Snapshot") -> Iterator[str]:
     """Quote the latency that ``colocate findings`` shows for the pairs whose estimate is not about latency."""
+    pairs = {(row["cluster"], row["victim"], row["aggressor"]) for row in rows if row["signal"] in PRESSURES}
+    if not pairs:
+        return
+
     from diagnosis.problems.published import read_findings
     from diagnosis.problems.titles import describe_effect
 
-    pairs = {(row["cluster"], row["victim"], row["aggressor"]) for row in rows if row["signal"] in PRESSURES}
     for cluster in sorted({cluster for cluster, _, _ in pairs}):
         for finding in read_findings(snapshot, cluster, with_neighbours=False).findings:
             if finding.harm.latency_s and (cluster, finding.victim, finding.aggressor) in pairs:
@@ -244,7 +248,7 @@ def _describe_measured_latency(rows: Sequence[Mapping[str, Any]], snapshot: "Sna
 
 def _shorten(rows: Sequence[Mapping[str, Any]], snapshot: "Snapshot", *columns: str) -> list[dict[str, Any]]:
     """Omit the kind from the names of workloads where that is unambiguous."""
-    from colocation_advisor.report.pair_evidence import list_short_names
+    from colocation_advisor.report.name_lookup import list_short_names
 
     short = list_short_names(snapshot)
     return [{**row, **{column: short.get(row[column], row[column]) for column in columns}} for row in rows]
@@ -262,7 +266,8 @@ def _explain_pair(
     context: typer.Context, victim: str, aggressor: str, cluster: str | None, node_type: str | None, output: Format
 ) -> None:
     from colocation_advisor.cli.pair_explanation_text import render_explanation
-    from colocation_advisor.report.pair_evidence import explain, list_short_names
+    from colocation_advisor.report.name_lookup import list_short_names
+    from colocation_advisor.report.pair_evidence import explain
     from colocation_advisor.report.wording import shorten_text
 
     settings = read_settings(context)
@@ -528,6 +533,9 @@ def _query(
 
     If no row matches, raise `BadInput` for any function in `required_names` that does not exist.
     """
+    if namespace is None and table_name != "functions":  # The others need pandas anyway.
+        defer_pandas()
+
     from colocation_advisor.report.tables import TABLE_SPECS, select_rows
 
     settings = read_settings(context)
@@ -546,7 +554,7 @@ def _query(
     if not names:
         return select_rows(TABLE_SPECS[table_name], selected, active_filters, wide=wide), snapshot
 
-    from colocation_advisor.report.pair_evidence import expand_filters, expand_name, names_by_cluster, require_names
+    from colocation_advisor.report.name_lookup import expand_filters, expand_name, names_by_cluster, require_names
 
     table = select_rows(TABLE_SPECS[table_name], selected, expand_filters(active_filters, snapshot), wide=wide)
     if not len(table):

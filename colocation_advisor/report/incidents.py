@@ -6,7 +6,7 @@ from datetime import datetime
 from typing import Final
 
 from colocation_advisor.report.blocks import Block, IncidentStory, Paragraph, Section
-from diagnosis.findings.ranking import omit_kinds
+from diagnosis.findings.short_names import omit_kinds
 from featurestore.incidents.history.occurrences import group_repeats
 from featurestore.records.causes import CAUSES, Cause, IncidentCause
 from featurestore.records.findings import Findings

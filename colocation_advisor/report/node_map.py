@@ -8,7 +8,7 @@ from xml.etree.ElementTree import Element
 from colocation_advisor.report.incidents import format_usage
 from colocation_advisor.report.markup import element
 from diagnosis.findings.node_map import NodeLoad, NodeMap
-from diagnosis.findings.ranking import omit_kinds
+from diagnosis.findings.short_names import omit_kinds
 from featurestore.records.incidents import OTHER_PODS, SharedResource
 from featurestore.store.timelines import USAGE_COLUMNS
 from pipeline.formats import capitalize, count_noun

@@ -1,6 +1,6 @@
 """Gather the data that explains the estimated slowdown of one workload (victim) by another (aggressor)."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from datetime import datetime, timedelta
 from difflib import get_close_matches
@@ -11,9 +11,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
+from colocation_advisor.report.name_lookup import expand_name, names_by_cluster, require_names
 from colocation_advisor.report.tables import TABLE_SPECS, select_rows
 from diagnosis.findings.function_explanation import PairFacts, count_overlaps_by_node, explain_pair
-from diagnosis.findings.ranking import omit_kinds, suggest_workloads
 from diagnosis.findings.service_explanation import WindowPairFacts, explain_window_pair
 from diagnosis.problems.published import read_plan
 from diagnosis.team_access.namespaces import Namespace
@@ -24,63 +24,12 @@ from featurestore.registry import models
 from featurestore.registry.models import Model
 from featurestore.schemas import describe_usable_share
 from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
-from featurestore.store import activation_staging, queries, regions
+from featurestore.store import activation_staging, queries
 from featurestore.store.database import Store
 from jobs.config import Settings
 from jobs.runtime.json_conversion import to_jsonable
 from pipeline.errors import BadInput
 from pipeline.workload_names import REGION_PREFIX, WorkloadName
-
-_LIST_COMMANDS: Mapping[str, str] = {
-    "workload": "colocate workloads",
-    "region": "colocate streams regions",
-}
-
-
-def names_by_cluster(snapshot: Snapshot) -> dict[str, set[str]]:
-    """Return the names of the functions, workloads and consistent regions of each cluster."""
-    names: dict[str, set[str]] = {}
-    for row in snapshot["functions"].select(["cluster", "function"]).to_pylist():
-        names.setdefault(row["cluster"], set()).add(row["function"])
-    for row in snapshot["workload_summaries"].select(["cluster", "workload"]).to_pylist():
-        names.setdefault(row["cluster"], set()).add(row["workload"])
-    for row in snapshot["pairs"].group_by(["cluster", "aggressor"]).aggregate([]).to_pylist():
-        names.setdefault(row["cluster"], set()).add(row["aggressor"])
-    for row in snapshot["regions"].select(["cluster", "namespace", "stream_job", "region"]).to_pylist():
-        names.setdefault(row["cluster"], set()).add(
-            regions.region_function_name(row["namespace"], row["stream_job"], row["region"])
-        )
-    return names
-
-
-def list_short_names(snapshot: Snapshot) -> dict[str, str]:
-    """Apply `omit_kinds` to the names of all clusters."""
-    return omit_kinds({name for names in names_by_cluster(snapshot).values() for name in names})
-
-
-def expand_name(name: str, snapshot: Snapshot) -> str:
-    """Expand ``namespace/name`` to the only workload that it can mean. Other names are returned unchanged."""
-    return next((full for full, short in list_short_names(snapshot).items() if short == name), name)
-
-
-def expand_filters(filters: Mapping[str, str], snapshot: Snapshot) -> dict[str, str]:
-    """Apply `expand_name` to those filters of a table that name a workload."""
-    keys = filters.keys() & {"victim", "aggressor", "workload"}
-    full_names = {key: expand_name(filters[key], snapshot) for key in keys}
-    return {**filters, **full_names}
-
-
-def require_names(names: Sequence[str], existing: Mapping[str, Collection[str]], cluster: str | None) -> None:
-    """Raise `BadInput` if a workload or region does not exist in `cluster`, or in any cluster if that is None."""
-    clusters = existing if cluster is None else (cluster,)
-    for name in names:
-        if not any(name in existing.get(candidate, ()) for candidate in clusters):
-            kind = "region" if name.startswith(REGION_PREFIX) else "workload"
-            where = "" if cluster is None else f" in cluster {cluster}"
-            message = f"{kind} {name!r}: no such {kind}{where} ({_LIST_COMMANDS[kind]} lists them)"
-            workloads = [each for candidate in clusters for each in existing.get(candidate, ())]
-            raise BadInput(message if "/" in name else f"{message}; {suggest_workloads(name, workloads)}")
-
 
 _UNKNOWN_PAIR: Mapping[str, Any] = {
     "status": PairStatus.UNKNOWN.value,

@@ -7,7 +7,7 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from diagnosis.findings.harm import add_harm
-from diagnosis.findings.ranking import omit_kinds, suggest_workloads
+from diagnosis.findings.short_names import omit_kinds, suggest_workloads
 from diagnosis.problems import published
 from diagnosis.problems.breakdown import explain_range
 from diagnosis.problems.grouping import add_problems

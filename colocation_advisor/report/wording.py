@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Final
 
-from diagnosis.findings.ranking import omit_kinds
+from diagnosis.findings.short_names import omit_kinds
 from featurestore.records.causes import CAUSES
 from featurestore.records.finding_parts import BaselineCheck, LostTime
 from featurestore.records.findings import (

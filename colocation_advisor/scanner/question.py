@@ -15,7 +15,7 @@ from colocation_advisor.scanner.options import MAX_DAYS, ScanOptions, validate_o
 from colocation_advisor.scanner.result import ScanResult
 from diagnosis.findings.node_map import read_node_map
 from diagnosis.findings.plot_queries import MAX_PLOTS, build_plots
-from diagnosis.findings.ranking import suggest_workloads
+from diagnosis.findings.short_names import suggest_workloads
 from diagnosis.problems import published
 from diagnosis.problems.measured_range import choose_reference
 from featurestore.arrow_conversion import to_frame

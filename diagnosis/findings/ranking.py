@@ -4,7 +4,6 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from difflib import get_close_matches
 from itertools import product
 from typing import Any, Final
 
@@ -15,6 +14,8 @@ from msgspec.structs import replace
 
 from diagnosis.findings.function_crowds import find_small_culprits, list_crowds
 from diagnosis.findings.harm import sum_harm, weigh_harm
+from diagnosis.findings.short_names import omit_kind as omit_kind  # for rules.webhook_status
+from diagnosis.findings.short_names import omit_kinds
 from diagnosis.harm.loss_rows import list_periods
 from diagnosis.place.dependencies import list_dependencies
 from featurestore.arrow_conversion import to_frame, to_records
@@ -65,29 +66,13 @@ from pipeline.formats import join_names
 from pipeline.latency_families import is_metrics_server
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Period
-from pipeline.workload_names import WorkloadName
 
 NO_CALLS_NOTE: Final = (
     "Without metrics of calls, the advisor cannot see which workloads call each other. Before you separate two"
     " workloads, check whether the victim calls the culprit: it may be slow only because it waits for the answers."
 )
 
-RESOURCE_NAMES: Final = {"cpu": "CPU", "network": "network", "disk": "disk"}
-
 _MAX_NAMES: Final = 3
-#: The kinds that a short name omits, besides those of batch workloads. Any other might be a function's package.
-_KINDS: Final = (
-    "deployment",
-    "statefulset",
-    "daemonset",
-    "cronjob",
-    "job",
-    "replicaset",
-    "pod",
-    "staticpod",
-    "service",
-    "rollout",
-)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -338,37 +323,6 @@ def shorten_names(findings: Findings) -> dict[str, str]:
         names |= {findings.breakdown.place or "", *(step.workload for step in findings.breakdown.steps)}
         names.update(findings.breakdown.chart.layers if findings.breakdown.chart else ())
     return omit_kinds(names)
-
-
-def omit_kinds(names: set[str]) -> dict[str, str]:
-    """Map each workload name to ``namespace/name``, or to itself if it would be ambiguous without its kind."""
-    short = {name: omit_kind(name) for name in names}
-    counts = Counter(short.values())
-    for name in names:
-        if counts[short[name]] > 1:
-            short[name] = name
-    return short
-
-
-def suggest_workloads(name: str, workloads: Iterable[str]) -> str:
-    """Return the advice for an unknown name: "did you mean shop/checkout?" for ``checkout``."""
-    spellings = defaultdict(list)
-    for full, short in sorted(omit_kinds(set(workloads)).items()):
-        parts = WorkloadName.parse(full)
-        for spelling in (full, parts.without_kind, parts.name):
-            spellings[spelling].append(short)
-    closest = [short for spelling in get_close_matches(name[:253], spellings, 1) for short in spellings[spelling]]
-    if not closest:
-        return "use namespace/name or namespace/kind/name"
-    return f"did you mean {' or '.join(sorted(set(closest))[:_MAX_NAMES])}?"
-
-
-def omit_kind(workload: str) -> str:
-    """Return the short name of a workload, without regard to other workloads of that name."""
-    name = WorkloadName.parse(workload)
-    if name.kind in _KINDS or is_batch(workload):
-        return name.without_kind
-    return workload
 
 
 def _order_of_cause(finding: OtherCause) -> tuple[bool, float, float, str]:

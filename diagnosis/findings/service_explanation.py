@@ -8,9 +8,16 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from diagnosis.findings.function_explanation import Row, start_explanation
-from diagnosis.findings.ranking import RESOURCE_NAMES
 from featurestore.records.impact import IMPACT
-from featurestore.records.verdicts import FOUND_BY_INCIDENTS, PRESSURES, PairStatus, Reason, Signal, Verdict
+from featurestore.records.verdicts import (
+    FOUND_BY_INCIDENTS,
+    PRESSURES,
+    RESOURCE_NAMES,
+    PairStatus,
+    Reason,
+    Signal,
+    Verdict,
+)
 from featurestore.schemas import WINDOW_EXPLANATIONS, WINDOW_MIN_EFFECT
 from pipeline.formats import format_duration, format_percent, format_slowdown
 

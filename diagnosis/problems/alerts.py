@@ -18,7 +18,7 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from diagnosis.findings.acceptance import identify_acceptance, list_accepted
-from diagnosis.findings.ranking import omit_kind
+from diagnosis.findings.short_names import omit_kind
 from diagnosis.harm.delay import Delay, Group, identify_group, measure_delays
 from diagnosis.harm.loss_rows import index_subjects
 from diagnosis.problems.grouping import is_follower, list_suspects

@@ -17,7 +17,8 @@ from msgspec import convert
 from msgspec.structs import replace
 
 from diagnosis.findings.harm import add_harm, summarize_harm
-from diagnosis.findings.ranking import omit_kinds, shorten_names
+from diagnosis.findings.ranking import shorten_names
+from diagnosis.findings.short_names import omit_kinds
 from diagnosis.harm.impact import is_only_estimated
 from diagnosis.harm.loss_rows import cut_loss, index_subjects, select_causes
 from diagnosis.place.dependencies import link_dependency, list_dependencies

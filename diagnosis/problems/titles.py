@@ -6,7 +6,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from diagnosis.findings.harm import find_main_origin
-from diagnosis.findings.ranking import RESOURCE_NAMES
 from featurestore.records.causes import CAUSES, Cause, Crowd
 from featurestore.records.finding_parts import ContentionKind, Fact, FactKind, Harm, Severity
 from featurestore.records.findings import (
@@ -26,7 +25,7 @@ from featurestore.records.impact import IMPACT
 from featurestore.records.incidents import SharedResource
 from featurestore.records.problems import Problem
 from featurestore.records.shortage_wording import SHORTAGE_WORDING
-from featurestore.records.verdicts import Reason, Signal
+from featurestore.records.verdicts import RESOURCE_NAMES, Reason, Signal
 from pipeline.formats import (
     Names,
     capitalize,

@@ -9,6 +9,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, NamedTuple
 
+#: The resources through which a neighbour can interfere, as sentences spell them.
+RESOURCE_NAMES: Final = {"cpu": "CPU", "network": "network", "disk": "disk"}
+
 
 class Verdict(StrEnum):
     """Whether the aggressor harms the victim. Unknown does not mean harmless."""

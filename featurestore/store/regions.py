@@ -71,11 +71,6 @@ def merge_regions(con: DuckDBPyConnection, batch: StagedBatch) -> int:
     return int(rows) + int(changed) + max(0, int(before) - int(after))
 
 
-def region_function_name(namespace: str, stream_job: str, region: int) -> str:
-    """Return the name under which the interference model treats a stream job's consistent region as a function."""
-    return f"{REGION_PREFIX}{namespace}/{stream_job}/{region}"
-
-
 def read_regions(con: DuckDBPyConnection) -> pa.Table:
     """Return the latest stored status of the consistent regions of stream jobs, in all clusters."""
     return queries.query_arrow(

@@ -8,7 +8,7 @@ from typing import Final, TypeGuard
 
 from msgspec.structs import replace
 
-from diagnosis.findings.ranking import omit_kinds
+from diagnosis.findings.short_names import omit_kinds
 from diagnosis.problems.titles import describe_capacity
 from featurestore.records.causes import Crowd
 from featurestore.records.finding_parts import Action, ActionKind, Change, Edit, PodStarts

@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from litestar import Response, Router, get
 
-from colocation_advisor.report.pair_evidence import expand_filters
+from colocation_advisor.report.name_lookup import expand_filters
 from colocation_advisor.report.tables import TABLE_SPECS, select_rows
 from colocation_advisor.server.api.response_types import LOSS_COLUMNS, LOSS_KEYS, TABLE_PAGES
 from colocation_advisor.server.auth import NAMESPACE_PATHS

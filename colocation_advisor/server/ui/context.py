@@ -22,7 +22,7 @@ from colocation_advisor.server.api.sources import Sources
 from colocation_advisor.server.auth import NAMESPACE_PAGES
 from colocation_advisor.server.selection import HISTORY_TIMEOUT
 from diagnosis.findings.acceptance import list_accepted
-from diagnosis.findings.ranking import omit_kinds
+from diagnosis.findings.short_names import omit_kinds
 from diagnosis.problems.published import read_incidents
 from diagnosis.team_access.namespaces import Namespace, make_alias, select_namespace
 from featurestore.records.findings import Finding, Findings, NoisyNeighbour, Subject

@@ -45,8 +45,9 @@ from colocation_advisor.server.ui.parts import (
     tiles,
 )
 from colocation_advisor.server.ui.placement import list_decisions
-from diagnosis.findings.ranking import shorten_names, suggest_workloads
+from diagnosis.findings.ranking import shorten_names
 from diagnosis.findings.service_explanation import describe_workload
+from diagnosis.findings.short_names import suggest_workloads
 from featurestore.records.findings import NoisyNeighbour
 from featurestore.records.interference_classes import (
     CLASS_ORDER,

@@ -69,6 +69,18 @@ def test_reading_results_imports_no_estimator_and_no_api_client(tmp_path: Path) 
     assert result.stdout.splitlines()[-1] == "[]"
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["workloads", "interference -o csv"])
+def test_listing_a_table_imports_neither_pandas_nor_duckdb(command: str, tmp_path: Path) -> None:
+    write_snapshot(build_snapshot(), tmp_path / "colocation.snapshot")
+    program = (
+        f"import sys\nfrom colocation_advisor.cli import main\nassert main({command.split()!r}) == 0\n"
+        "print(sorted({'pandas', 'duckdb'} & set(sys.modules)))\n"
+    )
+    result = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert result.stdout.splitlines()[-1] == "[]"
+
+
 @pytest.mark.parametrize("words", ["", "streams", "hpa", "disks", "export"])
 def test_command_summaries_are_not_truncated(words: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*words.split(), "--help"]) == 0

@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from diagnosis.findings.ranking import omit_kinds, shorten_names
+from diagnosis.findings.ranking import shorten_names
+from diagnosis.findings.short_names import omit_kinds
 from diagnosis.problems.published import NO_PLAN_NOTE, encode_plan, list_functions, read_findings, read_plots
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import Action, BaselineCheck, Breakdown, FindingOutcome

@@ -15,3 +15,17 @@ def test_kernels_run_without_a_writable_cache(monkeypatch):
     monkeypatch.setattr("numba.core.config.CACHE_LOCATOR_CLASSES", "", raising=False)
 
     assert jit(add)(2, 3) == 5
+
+
+@jit
+def double(value):
+    return 2 * value
+
+
+@jit
+def quadruple(value):
+    return double(double(value))
+
+
+def test_kernel_can_call_another_that_has_not_run_yet():
+    assert quadruple(3) == 12
