@@ -541,7 +541,7 @@ class FixTest:
 
 
 def _flag_usual(traffic: Traffic) -> Mask:
-    return traffic.look_up(traffic.usual_level.has_large_harm.astype(np.float64)) == 0
+    return np.asarray(traffic.look_up(traffic.usual_level.has_large_harm.astype(np.float64)) == 0)
 
 
 def _read_signal(traffic: Traffic, signal: Signal) -> tuple[Floats, Floats]:
