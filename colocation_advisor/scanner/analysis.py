@@ -26,6 +26,7 @@ from diagnosis.findings.node_map import read_node_map
 from diagnosis.findings.plot_queries import MAX_PLOTS, build_plots
 from diagnosis.findings.ranking import Evidence
 from diagnosis.place.service_rows import measure_services
+from diagnosis.place.stored_claims import read_claims
 from featurestore.arrow_conversion import to_frame
 from featurestore.incidents.history.claims import list_claims, mark_windows
 from featurestore.incidents.history.loss import tabulate_loss
@@ -179,7 +180,7 @@ def _analyze(
         causes = _list_causes(analysis)
         fitted = []
         for span, estimates in slices.items():
-            of_slice = store.read(partial(window_slices.read_claims, cluster=CLUSTER, period=span))
+            of_slice = store.read(partial(read_claims, cluster=CLUSTER, period=span))
             fitted.append(measure_stored_windows(store, CLUSTER, span, estimates, causes, of_slice))
         windows = window_queries.read_windows(store, CLUSTER, newest)
         notes += limit_notes
@@ -243,7 +244,7 @@ def _plan_slices(history: ScanHistory) -> window_slices.SlicePlan:
     by_day = history.windows > _MAX_WINDOWS or pod_days > _MAX_POD_DAYS or history.is_preliminary
     day_start = history.day_start if by_day else timedelta(0)
     plan = partial(window_slices.plan_slices, sliding=True, by_day=by_day, day_start=day_start)
-    return history.store.read(lambda con: plan(con, CLUSTER, history.until))
+    return history.store.read(lambda con: plan(con, CLUSTER, history.until, read_claims))
 
 
 def _fit_slices(
@@ -252,7 +253,7 @@ def _fit_slices(
     """Return the estimates of each slice, from the cache if its windows have not changed."""
     store = history.store
     fit_windows = partial(window_slices.fit_locally, processes=processes)
-    window_slices.fit_slices(store, CLUSTER, plan, fit_windows, progress)
+    window_slices.fit_slices(store, CLUSTER, plan, fit_windows, read_claims, progress)
     slices = {}
     for part in plan.wanted:
         for estimates in window_slices.load_slices(store, CLUSTER, [part]):

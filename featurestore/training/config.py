@@ -7,6 +7,7 @@ from pathlib import Path
 from featurestore.functions.types import EstimatorOptions
 from featurestore.microseconds import MICROSECOND
 from featurestore.training.engines.base import TrainingOptions
+from featurestore.training.window_slices import ReadClaims
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -23,6 +24,7 @@ class TrainingConfig:
         min_overlaps: How often (as an effective sample size) two functions must have run together on a node.
             With less data, their slowdown is reported as unknown.
         min_effect: Smallest slowdown that counts as interference.
+        read_claims: Reads the times that the fits of windows leave out.
     """
 
     snapshot_path: Path
@@ -33,6 +35,7 @@ class TrainingConfig:
     usage_step: timedelta
     min_overlaps: float
     min_effect: float
+    read_claims: ReadClaims
 
     def engine_options(self) -> TrainingOptions:
         """Convert these settings to the options of a training engine (local or Spark)."""

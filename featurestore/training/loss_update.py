@@ -29,7 +29,7 @@ from featurestore.registry.slices import Slice
 from featurestore.store import loss_queries, window_queries
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
-from featurestore.training.window_slices import load_slices, read_claims
+from featurestore.training.window_slices import ReadClaims, load_slices
 from featurestore.windows.pooling.slices import SliceEstimates
 from pipeline.records import Period
 from pipeline.schemas import WINDOWS
@@ -78,7 +78,7 @@ FROM runs LEFT JOIN factors USING (workload) LEFT JOIN node_types USING (node) L
 """
 
 
-def update_loss(store: Store, model: Model) -> None:
+def update_loss(store: Store, model: Model, read_claims: ReadClaims) -> None:
     """Measure the loss to a saved model's causes in the slices that need it."""
     assert model.period_start and model.period_end
     cluster = model.cluster
@@ -92,7 +92,6 @@ def update_loss(store: Store, model: Model) -> None:
     measured = dict(store.read(lambda con: con.execute(query, [cluster]).fetchall()))
 
     for source in get_args(slices.Source):
-        measure = _measure_windows if source == "windows" else _measure_activations
         own = [cause for cause in causes if bool(cause.signal) == (source == "windows")]
         current = {victim: _identify(group) for victim, group in group_causes(own).items()}
         parts = store.read(partial(slices.list_slices, cluster=cluster, source=source))
@@ -109,7 +108,10 @@ def update_loss(store: Store, model: Model) -> None:
                 if not victims or until <= model.period_end - REVISED_PERIOD:
                     continue
             selected = [cause for cause in own if victims is None or cause.victim in victims]
-            rows = measure(store, model, part, period, selected)
+            if source == "windows":
+                rows = _measure_windows(store, model, part, selected, read_claims)
+            else:
+                rows = _measure_activations(store, model, part, period, selected)
             if rows is not None:
                 _save(store, cluster, part, period, rows, victims)
             store.write(partial(_mark_measured, cluster=cluster, part=part, causes=json.dumps(current)))
@@ -121,7 +123,7 @@ def _identify(causes: Sequence[KnownCause]) -> str:
 
 
 def _measure_windows(
-    store: Store, model: Model, part: Slice, period: Period, causes: Sequence[KnownCause]
+    store: Store, model: Model, part: Slice, causes: Sequence[KnownCause], read_claims: ReadClaims
 ) -> pa.Table | None:
     """Return a slice's loss, or None if its windows have expired."""
     cluster = model.cluster

@@ -117,7 +117,7 @@ class Trainer:
         )
         self._save(result, model, held_back, finished)
         if active := self.store.read(lambda con: models.get_active_model(con, self.cluster)):
-            update_loss(self.store, active)
+            update_loss(self.store, active, self.config.read_claims)
         if self.publish and (result.changed or not windows.is_postponed):
             snapshot = self.publish(finished if windows.is_postponed else None)
         else:  # The collections have assessed all that is new.

@@ -12,16 +12,14 @@ from typing import NamedTuple, TypeAlias
 
 import pandas as pd
 import pyarrow as pa
-import pyarrow.compute as pc
 import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.incidents.history.claims import ClaimedTime, list_claims, mark_windows
-from featurestore.loss.calls import list_call_claims
+from featurestore.incidents.history.claims import ClaimedTime, mark_windows
 from featurestore.microseconds import DAY_US, MICROSECOND, to_micros
 from featurestore.registry import slices
 from featurestore.registry.slices import Slice, compute_fingerprint, digest_code, read_range
-from featurestore.store import incident_queries, queries, window_queries
+from featurestore.store import window_queries
 from featurestore.store.database import Store
 from featurestore.windows.analysis import fit_panel
 from featurestore.windows.panel.panel import Panel, build_panel
@@ -31,8 +29,10 @@ from featurestore.windows.pooling.suspects import find_suspects
 from featurestore.windows.victim_tasks import open_local_workers
 from pipeline.records import Period
 
+#: Returns the times in a cluster's period that already have an explanation. The diagnosis provides it.
+ReadClaims: TypeAlias = Callable[[DuckDBPyConnection, str, Period], list[ClaimedTime]]
 #: See `Engine.fit_windows`.
-FitWindows: TypeAlias = Callable[[Store, str, Sequence[Slice]], Iterable[SliceEstimates | None]]
+FitWindows: TypeAlias = Callable[[Store, str, Sequence[Slice], ReadClaims], Iterable[SliceEstimates | None]]
 
 #: A day with fewer hours of windows is fitted together with the day before or after it.
 _MIN_HOURS = 6
@@ -70,6 +70,7 @@ def plan_slices(
     con: DuckDBPyConnection,
     cluster: str,
     now: datetime,
+    read_claims: ReadClaims,
     *,
     sliding: bool = False,
     by_day: bool = False,
@@ -102,18 +103,7 @@ def plan_slices(
     return SlicePlan(wanted, [part for part in wanted if part not in stored], expired)
 
 
-def read_claims(con: DuckDBPyConnection, cluster: str, period: Period) -> list[ClaimedTime]:
-    """Return what the stored incidents and calls claim of a period."""
-    claims = list_claims(incident_queries.read_incidents(con, cluster, period.since, period.until), period)
-    calls = queries.read_calls(con, cluster, period.since, period.until).filter(pc.field("duration_s") > 0)
-    if len(calls):
-        involved = {*calls["caller"].unique().to_pylist(), *calls["callee"].unique().to_pylist()}
-        windows = window_queries.read_workloads(con, cluster, period, involved)
-        claims += list_call_claims(windows, calls)
-    return claims
-
-
-def read_panel(store: Store, cluster: str, part: Slice) -> Panel | None:
+def read_panel(store: Store, cluster: str, part: Slice, read_claims: ReadClaims) -> Panel | None:
     """Apply `build_panel` to a slice's windows and their claims."""
     period = read_range(part)
     claims = store.read(lambda con: read_claims(con, cluster, period))
@@ -123,12 +113,12 @@ def read_panel(store: Store, cluster: str, part: Slice) -> Panel | None:
 
 
 def fit_locally(
-    store: Store, cluster: str, parts: Sequence[Slice], *, processes: bool
+    store: Store, cluster: str, parts: Sequence[Slice], read_claims: ReadClaims, *, processes: bool
 ) -> Iterator[SliceEstimates | None]:
     """Fit the slices one after another, each with the workers of `open_local_workers`."""
     with open_local_workers(processes=processes) as map_victims:
         for part in parts:
-            yield fit_panel(read_panel(store, cluster, part), map_victims=map_victims)
+            yield fit_panel(read_panel(store, cluster, part, read_claims), map_victims=map_victims)
 
 
 def _has_expired(part: Slice, days: Sequence[_Day], now: datetime) -> bool:
@@ -152,13 +142,19 @@ def _span_days(first: int, last: int, rows: int) -> Slice:
 
 
 def fit_slices(
-    store: Store, cluster: str, plan: SlicePlan, fit_windows: FitWindows, progress: Callable[[int, int], None]
+    store: Store,
+    cluster: str,
+    plan: SlicePlan,
+    fit_windows: FitWindows,
+    read_claims: ReadClaims,
+    progress: Callable[[int, int], None],
 ) -> None:
     """Fit the planned and the damaged slices, store each when it is done, and delete those that are not planned."""
     to_fit = [part for part in plan.wanted if part in plan.to_fit or not slices.is_intact(store, part)]
     empty = SliceEstimates()
     progress(0, len(to_fit))
-    for done, (part, estimates) in enumerate(zip(to_fit, fit_windows(store, cluster, to_fit), strict=True), 1):
+    results = fit_windows(store, cluster, to_fit, read_claims)
+    for done, (part, estimates) in enumerate(zip(to_fit, results, strict=True), 1):
         with slices.write_lock(store):
             slices.save_slice(store, cluster, part, estimates or empty)
         progress(done, len(to_fit))

@@ -89,7 +89,7 @@ def train_windows(
         return WindowResult({}, {}, "the windows have expired" if before else "")
     if before and not full and store.read(lambda con: _can_wait(con, cluster, before, period)):
         return replace(store.read(lambda con: read_previous_result(con, previous)), is_postponed=True)
-    plan = store.read(lambda con: window_slices.plan_slices(con, cluster, now))
+    plan = store.read(lambda con: window_slices.plan_slices(con, cluster, now, config.read_claims))
     calls = store.read(lambda con: queries.read_workload_calls(con, cluster))
     # A culprit is remembered after the training period, like a finding.
     incidents = store.read(lambda con: incident_queries.read_incidents(con, cluster, period.until - RETENTION))
@@ -99,7 +99,7 @@ def train_windows(
     if before and before["inputs"] == inputs and not full:
         return store.read(lambda con: read_previous_result(con, previous))
     plan = replace(plan, to_fit=plan.wanted) if full else plan
-    window_slices.fit_slices(store, cluster, plan, engine.fit_windows, progress)
+    window_slices.fit_slices(store, cluster, plan, engine.fit_windows, config.read_claims, progress)
 
     with write_lock(store):
         parts = store.read(lambda con: list_slices(con, cluster, "windows"))

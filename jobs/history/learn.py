@@ -8,6 +8,7 @@ from dataclasses import replace
 from datetime import datetime
 from functools import partial
 
+from diagnosis.place.stored_claims import read_claims
 from featurestore.registry import models
 from featurestore.store import decisions, imported_pods, queries, training_data
 from featurestore.store.activation_pods import count_cold_starts_and_pods, count_unmatched_pods
@@ -105,6 +106,7 @@ def training_config(settings: Settings) -> TrainingConfig:
         usage_step=settings.schedule.step,
         min_overlaps=settings.learn.min_overlaps,
         min_effect=settings.learn.min_effect,
+        read_claims=read_claims,
     )
 
 

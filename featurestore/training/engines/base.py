@@ -13,6 +13,7 @@ from featurestore.registry.slices import Slice
 from featurestore.schemas import OTHER_PODS
 from featurestore.store.database import Store
 from featurestore.training.engines.cluster_traits import ClusterTraits
+from featurestore.training.window_slices import ReadClaims
 from featurestore.windows.pooling.slices import SliceEstimates
 from pipeline.cpu_limit import available_cpus
 
@@ -123,5 +124,7 @@ class Engine(Protocol):
         `progress` may raise an exception to end the fits. It is called only when that loses no finished work.
         """
 
-    def fit_windows(self, store: Store, cluster: str, slices: Sequence[Slice]) -> Iterator[SliceEstimates | None]:
+    def fit_windows(
+        self, store: Store, cluster: str, slices: Sequence[Slice], read_claims: ReadClaims
+    ) -> Iterator[SliceEstimates | None]:
         """Read each slice of a cluster's windows, apply `fit_panel` to it, and yield the results in order."""

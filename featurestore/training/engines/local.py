@@ -13,7 +13,7 @@ from featurestore.store.database import Store
 from featurestore.training.engines.base import Progress, SliceFit, TrainingData, TrainingOptions
 from featurestore.training.engines.resumable_fits import ResumableFits
 from featurestore.training.engines.slice_fit import fit_slice
-from featurestore.training.window_slices import fit_locally
+from featurestore.training.window_slices import ReadClaims, fit_locally
 from featurestore.windows.pooling.slices import SliceEstimates
 
 
@@ -37,9 +37,11 @@ class LocalEngine:
                 saved = ResumableFits(Checkpoints(store, cluster), part.fingerprint)
                 yield fit_slice(read_slice(store, cluster, part), options, partial(report, index), processes, saved)
 
-    def fit_windows(self, store: Store, cluster: str, slices: Sequence[Slice]) -> Iterator[SliceEstimates | None]:
+    def fit_windows(
+        self, store: Store, cluster: str, slices: Sequence[Slice], read_claims: ReadClaims
+    ) -> Iterator[SliceEstimates | None]:
         """Fit the slices one after another."""
-        return fit_locally(store, cluster, slices, processes=self.processes)
+        return fit_locally(store, cluster, slices, read_claims, processes=self.processes)
 
 
 def read_slice(store: Store, cluster: str, part: Slice) -> TrainingData:

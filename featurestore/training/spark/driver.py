@@ -16,7 +16,7 @@ from featurestore.training.engines.base import Progress, SliceFit, TrainingOptio
 from featurestore.training.engines.local import read_slice
 from featurestore.training.engines.slice_fit import fit_slice
 from featurestore.training.spark.session import SOURCE, open_context
-from featurestore.training.window_slices import read_panel
+from featurestore.training.window_slices import ReadClaims, read_panel
 from featurestore.windows.analysis import fit_panel
 from featurestore.windows.pooling.slices import SliceEstimates
 from featurestore.windows.victim_tasks import map_in_groups
@@ -48,7 +48,9 @@ class SparkEngine:
                 yield fit
                 progress(done, len(slices))
 
-    def fit_windows(self, store: Store, cluster: str, slices: Sequence[Slice]) -> Iterator[SliceEstimates | None]:
+    def fit_windows(
+        self, store: Store, cluster: str, slices: Sequence[Slice], read_claims: ReadClaims
+    ) -> Iterator[SliceEstimates | None]:
         """Fit the slices one after another, with a group of victims for each core of the cluster."""
         if not slices:
             return
@@ -58,7 +60,7 @@ class SparkEngine:
 
         with open_context(self.master) as context:
             for part in slices:
-                yield fit_panel(read_panel(store, cluster, part), map_victims=map_victims)
+                yield fit_panel(read_panel(store, cluster, part, read_claims), map_victims=map_victims)
 
 
 def map_tasks(context: Any, function: Callable[[_Item], _Result], items: Iterable[_Item]) -> Iterator[_Result]:

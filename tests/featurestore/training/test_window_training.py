@@ -11,6 +11,7 @@ import pytest
 
 from colocation_advisor.cli import main
 from colocation_advisor.server.metrics.exposition import render_families, snapshot_families
+from diagnosis.place.stored_claims import read_claims
 from diagnosis.problems.published import read_findings
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.schemas import WINDOW_PAIRS
@@ -106,10 +107,12 @@ def test_an_estimate_from_activations_wins_unless_it_is_unknown():
 def test_a_sliding_period_fits_only_its_new_day(store):
     def plan(until):
         return store.read(
-            lambda con: window_slices.plan_slices(con, "c1", until, sliding=True, by_day=True, day_start=day_start)
+            lambda con: window_slices.plan_slices(
+                con, "c1", until, read_claims, sliding=True, by_day=True, day_start=day_start
+            )
         )
 
-    def count_rows(store, cluster, parts):
+    def count_rows(store, cluster, parts, read_claims):
         return [sizes.append(part.rows) for part in parts]
 
     since, windows, sizes = BEGIN + 7 * HOUR, simulate_windows(hours=80), []
@@ -117,7 +120,7 @@ def test_a_sliding_period_fits_only_its_new_day(store):
     for start, end in ((since, since + 48 * HOUR), (since + 24 * HOUR, since + 72 * HOUR)):
         ingest_rows(store, "windows", windows, end)
         store.write(lambda con, period=(start, end): collected_windows.keep_only_period(con, "c1", *period))
-        window_slices.fit_slices(store, "c1", plan(end), count_rows, lambda done, total: None)
+        window_slices.fit_slices(store, "c1", plan(end), count_rows, read_claims, lambda done, total: None)
 
     assert sizes == [len(windows) * 24 // 80] * 3
 
