@@ -4,9 +4,6 @@ Each pair's slowdown is tested against a minimum size, with false discovery cont
 activity anywhere in the cluster has an effect too, which would indicate a shared cause. Empirical Bayes then gives
 each pair a probability of interference. The slowdown of a pair that interferes, or that has too little data, is the
 product of its `factors`, adjusted by its own runs.
-
-The product does not enter the probability of an observed pair. A bias that all of a victim's estimates share looks
-like sensitivity, and would make pairs `found` without evidence of their own.
 """
 
 from collections.abc import Sequence
@@ -36,6 +33,9 @@ from featurestore.verdict_rules import PairChecks, decide
 #: Other pairs must not accuse a pair against its own data. With this prior, a probability of 0.9 needs a Bayes factor
 #: of 3, the least that counts as positive evidence. See Kass and Raftery, J. Am. Statist. Assoc. 90 (1995) 773.
 _MAX_PRIOR = 0.75
+#: The factors count for at most this probability. A bias that all of a victim's estimates share looks like
+#: sensitivity, and must not make its pairs `found`.
+_MAX_PREDICTED = 0.4
 
 #: A caller's slowdown is attributed to its callee if it is below this fraction of the callee's.
 _MAX_PASSED_ON = 0.8
@@ -123,7 +123,7 @@ def classify_pairs(
     mixture = posterior.mixture
     estimate = np.where(has_enough_data, posterior.estimate, np.nan)
     error = posterior.error
-    pair_prior = np.full(len(expected), min(mixture.share, _MAX_PRIOR))
+    pair_prior = _raise_prior(mixture.share, factors, pairs, options)
     tail, cautious_tail = _weigh_tail_effects(fits, pairs)
     summary = np.full((4, len(expected)), np.nan)
     rows = np.flatnonzero(np.isfinite(estimate))
@@ -142,9 +142,13 @@ def classify_pairs(
     is_predicted = has_prediction & ~is_observed
     summary[:, is_predicted] = _predict_from_factors(factors, pairs, is_predicted, expected, options)
     probability, slowdown, low, high = summary
-    # The mixture shrinks all pairs towards one size. Once a pair interferes, its factors are the better prior.
+    # The mixture shrinks all pairs towards one size, and the factors shrink a function's only harmful pair towards
+    # its harmless ones. A pair that interferes takes the size that is closer to its own runs.
     is_sized = has_prediction & is_observed & (probability >= THRESHOLDS.likely) & (tail[:, 0] <= 0.5)
-    _, slowdown[is_sized], own_low, own_high = _predict_from_factors(factors, pairs, is_sized, expected, options)
+    _, own_size, own_low, own_high = _predict_from_factors(factors, pairs, is_sized, expected, options)
+    measured = np.expm1(pairs.estimate[is_sized])
+    is_closer = np.abs(own_size - measured) < np.abs(slowdown[is_sized] - measured)
+    slowdown[is_sized] = np.where(is_closer, own_size, slowdown[is_sized])
     low[is_sized] = np.minimum(low[is_sized], own_low)
     high[is_sized] = np.maximum(high[is_sized], own_high)
     doubt = {fit.victim: fit.node_doubt for fit in fits if fit.node_doubt}
@@ -197,6 +201,13 @@ def classify_pairs(
         placebo_se=pairs.placebo_se,
         slowdown_p95=slowdown_p95,
     )
+
+
+def _raise_prior(share: float, factors: Factors, pairs: PairEstimates, options: EstimatorOptions) -> Floats:
+    """Return each pair's prior probability: the `share` of all pairs, or more if its factors predict harm."""
+    predicted = np.zeros(len(pairs.victim))
+    predicted[pairs.has_column] = factors.predict_exceeding(options.min_effect)
+    return np.maximum(np.minimum(predicted, _MAX_PREDICTED), min(share, _MAX_PRIOR))
 
 
 def _predict_from_factors(

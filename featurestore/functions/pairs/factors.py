@@ -21,6 +21,7 @@ from itertools import product
 from typing import NamedTuple
 
 import numpy as np
+import scipy
 
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.functions.pairs.systematic_error import SYSTEMATIC_ERROR
@@ -78,6 +79,11 @@ class Factors:
     log_sd: Floats
     estimate: Floats
     error: Floats
+
+    def predict_exceeding(self, slowdown: float) -> Floats:
+        """Return the probability that each pair's slowdown exceeds a value, before its own runs are seen."""
+        log_median = np.log(self.expected) - self.log_sd**2 / 2
+        return np.asarray(scipy.special.ndtr((log_median - np.log(slowdown)) / self.log_sd))
 
 
 class _Side:
