@@ -22,7 +22,7 @@ from featurestore.store.loss_queries import read_loss
 from jobs.config import KubernetesSettings
 from jobs.history.findings_update import assess_store
 from jobs.runtime import logs
-from pipeline.clients.prometheus_auth import CloudAuth
+from pipeline.clients.http_helpers import CloudAuth
 from pipeline.collectors.kubernetes_helpers import rows_to_table
 from pipeline.errors import BadInput
 from pipeline.importers.frames import convert_windows

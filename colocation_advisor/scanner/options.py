@@ -7,8 +7,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Final
 
-from pipeline.clients.http_helpers import is_header_safe, parse_base_url
-from pipeline.clients.prometheus_auth import CloudAuth
+from pipeline.clients.http_helpers import CloudAuth, is_header_safe, parse_base_url
 from pipeline.collectors.windows.survey import QueryOptions
 from pipeline.errors import BadInput
 from pipeline.file_io import read_text

@@ -3,9 +3,7 @@
 import ssl
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any, Final
-
-import httpx
+from typing import TYPE_CHECKING, Any, Final
 
 from featurestore.store import control_store
 from featurestore.store.control_store import ControlStore
@@ -13,6 +11,9 @@ from pipeline import file_io
 from pipeline.errors import BadInput, TemporaryError
 from rules.hpa.model import Intents, build_intents
 from rules.hpa.validation import LEVELS
+
+if TYPE_CHECKING:
+    import httpx
 
 _TIMEOUT_S: Final = 30.0
 
@@ -33,6 +34,8 @@ def fetch_intents(url: str, token_file: Path | None, ca_file: Path | None) -> In
         BadInput: If an argument is invalid, or the server rejects the request or is not the advisor.
         TemporaryError: If the server is unreachable.
     """
+    import httpx  # Slow to import, and most callers read the store instead.
+
     token = "" if token_file is None else file_io.read_text(token_file).strip()
     if not (token.isascii() and token.isprintable()):
         raise BadInput(f"{token_file}: expected one line with a bearer token")
@@ -56,7 +59,7 @@ def fetch_intents(url: str, token_file: Path | None, ca_file: Path | None) -> In
         raise BadInput("--url: the response does not hold hardware intents; is this the advisor's URL?") from None
 
 
-def _walk(client: httpx.Client, parent: str, levels: list[str]) -> Iterator[tuple[str, Mapping[str, Any]]]:
+def _walk(client: "httpx.Client", parent: str, levels: list[str]) -> Iterator[tuple[str, Mapping[str, Any]]]:
     """Yield the path and body of each item below `parent`, parents before their children."""
     level = LEVELS[levels[0]]
     collection = f"{parent}/{level.segment}".lstrip("/")

@@ -34,6 +34,7 @@ _COLLECTION_IMPORTS = (
     "colocation_advisor.cli.main",
     "jobs.history.collect",
     "jobs.trial.guardrail",
+    "pipeline.clients.kubeconfig",
     "pipeline.clients.kubernetes",
     "pipeline.clients.openwhisk",
     "pipeline.clients.prometheus",

@@ -7,10 +7,13 @@ import time
 from collections.abc import Iterable
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 from urllib.parse import SplitResult, urlsplit, urlunsplit
 
 from pipeline.errors import BadInput, PermanentError, TemporaryError
+
+#: The cloud providers whose credentials can sign a request.
+CloudAuth = Literal["sigv4", "google", "azure"]
 
 #: The largest response of a data source, after decompression.
 MAX_RESPONSE_BYTES = 256 << 20

@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from http.client import IncompleteRead
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from urllib.parse import urlencode, urlsplit
 
 import msgspec
@@ -22,10 +22,12 @@ from urllib3 import exceptions as transport
 
 from pipeline.clients.failures import Response, connection_error, not_json_error, redact, status_error
 from pipeline.clients.http_helpers import find_certificate_problem, is_header_safe, parse_http_date, read_body
-from pipeline.clients.kubeconfig import Login, load_configuration
 from pipeline.errors import JSON_ERRORS, BadInput, PermanentError, SourceError, TemporaryError
 from pipeline.records import Listing
 from pipeline.retry import MAX_ATTEMPTS, retry_request
+
+if TYPE_CHECKING:
+    from pipeline.clients.kubeconfig import Login
 
 SOURCE = "kubernetes"
 #: Maximum number of bytes per socket read.
@@ -165,7 +167,7 @@ class _Request(NamedTuple):
 class _Session(NamedTuple):
     """A login and its connections, which are replaced together."""
 
-    login: Login
+    login: "Login"
     pool: urllib3.PoolManager
 
 
@@ -211,7 +213,7 @@ class KubernetesClient:
         return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}"
 
     @property
-    def login(self) -> Login:
+    def login(self) -> "Login":
         """The settings of the connection, with the credentials."""
         return self._session.login
 
@@ -368,7 +370,7 @@ class KubernetesClient:
             self._login(instead_of=session)
         return response, credentials
 
-    def _credential_headers(self, login: Login, path: str) -> dict[str, str]:
+    def _credential_headers(self, login: "Login", path: str) -> dict[str, str]:
         """Return the headers that authenticate a request. An expired token is refreshed first."""
         try:
             settings: Mapping[str, Any] = login.auth_settings()
@@ -442,6 +444,8 @@ class KubernetesClient:
             if instead_of is not None and instead_of is not self._session:
                 return
             try:
+                from pipeline.clients.kubeconfig import load_configuration  # Slow to import.
+
                 login = load_configuration(self._kubeconfig, self._context)
                 self._session: _Session = _Session(login, login.open_pool())
             except BadInput as error:

@@ -36,13 +36,14 @@ from pipeline.clients.failures import (
     status_error,
 )
 from pipeline.clients.http_helpers import (
+    CloudAuth,
     create_tls_context,
     find_certificate_problem,
     parse_base_url,
     read_body,
     without_credentials,
 )
-from pipeline.clients.prometheus_auth import CloudAuth, Credentials
+from pipeline.clients.prometheus_auth import Credentials
 from pipeline.errors import JSON_ERRORS, BadInput, PermanentError, SourceError, TemporaryError
 from pipeline.file_io import read_text
 from pipeline.records import Labels, Rejection, Series

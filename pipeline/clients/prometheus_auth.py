@@ -8,16 +8,15 @@ import re
 from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
-from typing import Final, Literal
+from typing import Final
 from urllib.parse import urlsplit
 
 import requests
 
-from pipeline.clients.http_helpers import is_header_safe
+from pipeline.clients.http_helpers import CloudAuth, is_header_safe
 from pipeline.errors import BadInput, ColocationError, PermanentError, SourceError
 from pipeline.file_io import read_text
 
-CloudAuth = Literal["sigv4", "google", "azure"]
 _Signer = Callable[[requests.PreparedRequest], None]
 
 _AWS_HOST: Final = re.compile(
