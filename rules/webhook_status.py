@@ -12,7 +12,7 @@ from datetime import datetime
 import msgspec
 import pyarrow as pa
 
-from diagnosis.findings.ranking import omit_kind
+from diagnosis.findings.short_names import omit_kind
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.verdicts import Reason

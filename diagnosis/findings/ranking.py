@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from diagnosis.findings.function_crowds import find_small_culprits, list_crowds
 from diagnosis.findings.harm import sum_harm, weigh_harm
-from diagnosis.findings.short_names import omit_kind as omit_kind  # for rules.webhook_status
 from diagnosis.findings.short_names import omit_kinds
 from diagnosis.harm.loss_rows import list_periods
 from diagnosis.place.dependencies import list_dependencies
