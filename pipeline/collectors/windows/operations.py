@@ -42,7 +42,7 @@ _MAX_OPERATIONS: Final = 20
 _MIN_OPERATIONS: Final = 4
 _SERIES_PER_WORKLOAD: Final = 800
 #: The budget of one period: series for each running pod, but at least a fixed number, and workloads.
-_SERIES_PER_POD: Final = 4
+_SERIES_PER_POD: Final = 3
 _MIN_SERIES: Final = 3000
 _MAX_WORKLOADS: Final = 50
 #: A shorter period is extended by this much earlier time to measure the usual mix.
