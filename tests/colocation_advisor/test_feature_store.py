@@ -1,5 +1,7 @@
 """The feature views through `FeatureStore`: their values, and what was known at a past time."""
 
+import subprocess
+import sys
 from dataclasses import replace
 from datetime import timedelta
 
@@ -8,7 +10,7 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
-from colocation_advisor import BadInput, FeatureStore, FunctionInterferenceModel, NoisyNeighbourModel, datasets
+from colocation_advisor import BadInput, ColocationError, FeatureStore, FunctionInterferenceModel, NoisyNeighbourModel, datasets
 from colocation_advisor.cli import main
 from featurestore.features.exposure import to_matrix
 from featurestore.functions.features.design_matrix import compute_exposure
@@ -283,6 +285,19 @@ def test_bad_input(store, call, expected):
     put(store, "activations", make_run("r", 1, 2))
     with pytest.raises(BadInput, match=expected):
         call()
+
+
+def test_a_store_that_stays_locked_gives_an_error_and_is_read_afterwards(store, monkeypatch):
+    put(store, "activations", make_run("r", 1, 2))
+    features = FeatureStore()
+    monkeypatch.setattr(features._store, "deadline", timedelta(seconds=1))
+    script = "import duckdb; con = duckdb.connect('colocation.duckdb'); print(flush=True); input()"
+    with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as writer:
+        writer.stdout.readline()
+        with pytest.raises(ColocationError, match="locked by another process"):
+            features.read("activation_features")
+        writer.communicate(b"\n")
+    assert len(features.read("activation_features")) == 1
 
 
 def test_a_missing_store_is_not_created(store):
