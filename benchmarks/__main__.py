@@ -27,6 +27,7 @@ BENCHMARKS = {
     "learning_at_once": "training.full_fit",
     "long_history": "training.long_history",
     "learning_windows": "training.windows",
+    "features": "training.features",
     "limits": "training.limits",
     "spark": "training.spark",
     "simulated_placement": "placement.policies",

@@ -20,6 +20,7 @@ from featurestore.features.point_in_time import MAX_LOAD_AGE_US, look_up_node_lo
 from featurestore.store.analyst_views import ACTIVATION_COLUMNS, VIEWS, select_activations
 from featurestore.store.queries import query_arrow
 from pipeline.records import Period
+from pipeline.schemas import TIME, make_schema
 
 #: What the trainings had inferred by the time ``$as_of``.
 _INFERRED_AS_OF: Final = """(
@@ -35,6 +36,9 @@ _CONTEXT: Final = """
     FROM activations WHERE cluster = $cluster AND "start" < $until
         AND ("start" >= $since OR NOT composite AND coalesce("end", "start" + INTERVAL 24 HOUR) >= $since)
 """
+
+_TEXT: Final = pa.large_string()  # pandas would convert any other type, and there are millions of overlaps.
+_OVERLAP_KEYS: Final = make_schema(cluster=_TEXT, time=TIME, activation_id=_TEXT, function=_TEXT, node=_TEXT)
 
 
 class Neighbourhood(NamedTuple):
@@ -137,8 +141,8 @@ def compute_overlaps(rows: Neighbourhood) -> pa.Table:
     exposure, activation = _measure_overlaps(intervals, to_codes(records["function"], functions), len(functions))
     entries = np.flatnonzero(intervals.is_measured[activation])
     entries = entries[np.argsort(activation[entries], kind="stable")]
-    overlaps = records.select(["cluster", "time", "activation_id", "function", "node"]).take(activation[entries])
-    overlaps = overlaps.append_column("neighbour", functions.take(exposure.indices[entries]))
+    overlaps = records.select(_OVERLAP_KEYS.names).cast(_OVERLAP_KEYS).take(activation[entries])
+    overlaps = overlaps.append_column("neighbour", functions.cast(_TEXT).take(exposure.indices[entries]))
     return overlaps.append_column("overlap", pa.array(exposure.values[entries]))
 
 
