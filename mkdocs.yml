@@ -31,6 +31,7 @@ nav:
   - Tutorials:
       - tutorial.md
       - tutorials/pipeline.md
+      - tutorials/own-model.md
   - concepts.md
   - designs.md
   - How-to guides:

@@ -1,4 +1,4 @@
-"""Data for trying the API without a cluster: two small simulations, and the recordings of ``colocate demo``."""
+"""Data for trying the API without a cluster: small simulations, and the recordings of ``colocate demo``."""
 
 import tempfile
 from collections.abc import Iterator
@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 
 from colocation_advisor._analysis import ScanOptions
-from colocation_advisor.demo import run, service_scan
+from colocation_advisor.demo import generated_functions, run, service_scan
 from colocation_advisor.demo.recording import load_recording
 from colocation_advisor.demo.replay_environment import replay
 from jobs.config import load_settings
@@ -71,6 +71,11 @@ def make_activations(slowdown: float = 0.5, random_state: int = 0) -> pd.DataFra
             "end": _START + pd.to_timedelta(starts_s + durations_s, unit="s"),
         }
     )
+
+
+def write_functions(directory: str | Path) -> None:
+    """Simulate 90 functions, most of which rarely run, and write the files for ``colocate import`` to a directory."""
+    generated_functions.write_load(Path(directory))
 
 
 @contextmanager

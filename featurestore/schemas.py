@@ -242,6 +242,7 @@ EXPORT_TABLES: Mapping[str, pa.Schema] = {
                 ("memory_bytes", _NUMBER),
             ),
             *(("network_bytes_per_s", _NUMBER), ("disk_bytes_per_s", _NUMBER), ("seen", TIME)),
+            ("interference_class", _STRING),
         ]
     ),
     "workflows": pa.schema([("namespace", _STRING), ("workflow", _STRING), ("seen", TIME), ("document", _STRING)]),

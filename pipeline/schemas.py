@@ -221,7 +221,11 @@ PROFILES = make_schema(
     memory_bytes=pa.float64(),
     network_bytes_per_s=pa.float64(),
     disk_bytes_per_s=pa.float64(),
+    interference_class=pa.string(),
 )
+
+#: The values of ``interference_class``. The last one withdraws an earlier class.
+INTERFERENCE_CLASSES = ("noisy", "sensitive", "both", "neutral", "unknown")
 
 #: Schemas by `Batch.table`.
 TABLES: Mapping[str, pa.Schema] = {

@@ -62,7 +62,8 @@ _FLOORS: Final = {
         )
         SELECT a.activation_id, b.function, sum((least(a.e, b.e) - greatest(a.s, b.s)) / (a.e - a.s)) AS overlap
         FROM runs AS a JOIN runs AS b USING (node, bucket)
-        WHERE a.s < b.e AND b.s < a.e AND a.activation_id <> b.activation_id AND greatest(a.s, b.s) // 2000000 = bucket
+        WHERE a.s < b.e AND b.s < a.e AND a.activation_id <> b.activation_id
+            AND greatest(a.s, b.s) // 2000000 = bucket
         GROUP BY ALL
         """,
     ),

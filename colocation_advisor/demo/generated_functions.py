@@ -25,18 +25,44 @@ _NODES: Final = 3
 _START_MS: Final = 1_767_571_200_000
 _PERIOD_MS: Final = 1_800_000
 _DURATION_MS: Final = 500
+#: The rare function with this number of each kind has a running pod.
+_RUNNING: Final = 20
+_NODE: Final = """apiVersion: v1
+kind: Node
+metadata:
+  name: {0}
+  labels: {{kubernetes.io/hostname: {0}}}
+status:
+  allocatable: {{cpu: "16", memory: 64Gi, pods: "110"}}
+  conditions: [{{type: Ready, status: "True"}}]
+"""
+_NEW_POD: Final = """apiVersion: v1
+kind: Pod
+metadata:
+  name: new
+  namespace: openwhisk
+  labels: {openwhisk/namespace: generated, openwhisk/action: new}
+spec:
+  containers: [{name: main, image: example}]
+"""
 
 
 def write_load(directory: Path) -> None:
-    """Write ``activations.csv`` and ``profiles.csv`` for ``colocate import``."""
+    """Write the activations, profiles, placements and nodes for ``colocate import``, and a new function's pod."""
     random = np.random.default_rng(0)
     functions = pd.DataFrame(
         [(f"generated/{kind}-{number:02d}", kind, calls) for kind in _USAGE for number, calls in enumerate(_CALLS)],
         columns=["function", "kind", "calls"],
     )
-    directory.mkdir(exist_ok=True)
+    directory.mkdir(parents=True, exist_ok=True)
     _draw_profiles(functions, random).to_csv(directory / "profiles.csv", index=False)
     _draw_activations(functions, random).to_csv(directory / "activations.csv", index_label="activation_id")
+    nodes = [f"node-{number}" for number in range(1, _NODES + 1)]
+    running = [f"{kind}-{_RUNNING:02d}" for kind in _USAGE]
+    placements = pd.DataFrame({"pod": running, "node": nodes, "workload": [f"generated/{name}" for name in running]})
+    placements.assign(start=_START_MS).to_csv(directory / "placements.csv", index=False)
+    (directory / "nodes.yaml").write_text("---\n".join(map(_NODE.format, nodes)), encoding="utf-8")
+    (directory / "pod.yaml").write_text(_NEW_POD, encoding="utf-8")
 
 
 def _draw_profiles(functions: pd.DataFrame, random: np.random.Generator) -> pd.DataFrame:

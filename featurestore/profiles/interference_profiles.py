@@ -10,7 +10,7 @@ References:
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -20,17 +20,21 @@ import pyarrow as pa
 
 from featurestore.array_types import Floats
 from featurestore.arrow_conversion import to_frame
+from featurestore.profiles.classifier_scores import score_classifier
 from featurestore.profiles.function_profiles import AMOUNTS, RESOURCES
 from featurestore.profiles.side_classifier import MIN_CONFIDENCE, SidePredictions, predict_side
-from featurestore.records.interference_classes import SIDES, ClassReason, ClassSource, InterferenceClass
+from featurestore.records.interference_classes import (
+    CLASS_BY_SIDES,
+    MIN_SCORE,
+    ClassReason,
+    ClassSource,
+    InterferenceClass,
+)
 from featurestore.records.verdicts import PairStatus, Reason, Verdict
 from featurestore.schemas import INTERFERENCE_PROFILES
 from pipeline.function_names import is_unidentified
 
-#: A side is high from this score on. It is the smallest slowdown that counts as interference in a pair. The side also
-#: needs a found pair, or an interval that lies above half of this value.
-MIN_SCORE = 0.05
-#: A side is low if its interval lies below that score, or if at least this many of its measured pairs, and half of
+#: A side is low if its interval lies below `MIN_SCORE`, or if at least this many of its measured pairs, and half of
 #: them, are found or cleared.
 _MIN_DECIDED_PAIRS = 3
 #: Any function looks insensitive next to quiet neighbours, and quiet next to insensitive ones. So a low side
@@ -41,14 +45,6 @@ _MIN_ARBITRARY_PARTNERS = 20
 _MIN_NEIGHBOURS_FOR_RESOURCE = 5
 #: Level of the one-sided test for a resource.
 _SIGNIFICANCE = 0.05
-
-#: The class by whether the caused and the suffered side are high.
-_CLASSES = {
-    (False, False): InterferenceClass.NEUTRAL,
-    (True, False): InterferenceClass.NOISY,
-    (False, True): InterferenceClass.SENSITIVE,
-    (True, True): InterferenceClass.BOTH,
-}
 
 _Profile = dict[str, Any]
 
@@ -70,15 +66,22 @@ class _Side:
 
 
 def build_interference_profiles(
-    pairs: pa.Table, window_pairs: pa.Table, functions: pa.Table, fits: pa.Table, *, may_be_full: bool = False
+    pairs: pa.Table,
+    window_pairs: pa.Table,
+    functions: pa.Table,
+    fits: pa.Table,
+    *,
+    imported: Mapping[str, str] | None = None,
+    may_be_full: bool = False,
 ) -> tuple[pa.Table, dict[str, float]]:
     """Profile the workloads that have a measured pair, and predict the functions' sides that are not measured.
 
     The arguments are the model's tables of the same names. If the nodes `may_be_full`, no factor makes a side high.
+    An `imported` class takes the place of a prediction, unless it contradicts a measured side.
 
     Returns:
         An `INTERFERENCE_PROFILES` table, which omits the workloads that are no functions and have no measured pair,
-        and the classifier's accuracy for `describe_classifier`.
+        and the figures of `score_classifier`.
     """
     usage = to_frame(functions)
     usage = usage[usage["node_type"] == ""].set_index("function")
@@ -94,18 +97,32 @@ def build_interference_profiles(
 
     caused = _summarize_sides(measured, _score_sides(estimates, factors, "aggressor"), "aggressor", usage.index)
     suffered = _summarize_sides(measured, _score_sides(estimates, factors, "victim"), "victim", usage.index)
-    predictions = []
-    for role, sides in (("aggressor", caused), ("victim", suffered)):
-        labels = {name: side.is_high for name, side in sides.items() if side.is_known}
-        predictions.append(predict_side(usage, measured.set_index(role), labels))
+    labels = [{name: side.is_high for name, side in sides.items() if side.is_known} for sides in (caused, suffered)]
+    predictions = [
+        predict_side(usage, measured.set_index(role), is_high)
+        for role, is_high in zip(("aggressor", "victim"), labels, strict=True)
+    ]
     obstacles = _find_obstacles(estimates, factors, usage)
     rows = []
-    for name in sorted({*caused, *suffered, *usage.index}):
-        profile = _complete_profile(name, caused.get(name, _Side()), suffered.get(name, _Side()), predictions)
+    measured_classes = {}
+    imported = imported or {}
+    for name in sorted({*caused, *suffered, *usage.index, *imported}):
+        sides = caused.get(name, _Side()), suffered.get(name, _Side())
+        profile = _combine_sides(*sides)
+        if "class_source" in profile:
+            measured_classes[name] = profile["interference_class"]
+        if name not in imported or _contradicts(imported[name], sides):
+            profile = _complete_profile(name, *sides, predictions)
+        elif name not in measured_classes:
+            profile |= {
+                "interference_class": imported[name],
+                "class_source": ClassSource.IMPORTED,
+                "class_reason": "",
+            }
         if name in obstacles and not profile.get("class_source") and name not in suffered:
             profile["class_reason"] = obstacles[name]
         rows.append({"workload": name, **profile})
-    return pa.Table.from_pylist(rows, INTERFERENCE_PROFILES), _describe_skill(predictions)
+    return pa.Table.from_pylist(rows, INTERFERENCE_PROFILES), score_classifier(predictions, labels, measured_classes)
 
 
 def _select_estimates(pairs: pa.Table, window_pairs: pa.Table) -> pd.DataFrame:
@@ -238,7 +255,7 @@ def _combine_sides(caused: _Side, suffered: _Side) -> _Profile:
     }
     is_neutral = caused.is_low and suffered.is_low
     if is_neutral or caused.is_high or suffered.is_high:
-        profile["interference_class"] = _CLASSES[caused.is_high, suffered.is_high]
+        profile["interference_class"] = CLASS_BY_SIDES[caused.is_high, suffered.is_high]
         profile["class_source"] = ClassSource.MEASURED
     return profile
 
@@ -277,12 +294,6 @@ def _complete_side(side: _Side, probability: float | None) -> _Side:
     return replace(side, is_high=probability >= MIN_CONFIDENCE, is_low=is_low)
 
 
-def _describe_skill(predictions: Sequence[SidePredictions]) -> dict[str, float]:
-    """Return the figures that `describe_classifier` reads."""
-    figures: dict[str, float] = {}
-    for name, side in zip(SIDES, predictions, strict=True):
-        if side.accuracy is not None:
-            figures[f"{name}/accuracy"] = side.accuracy
-            figures[f"{name}/examples"] = side.n_examples
-            figures[f"{name}/has_skill"] = int(side.has_skill)
-    return figures
+def _contradicts(interference_class: str, sides: Sequence[_Side]) -> bool:
+    [are_high] = [key for key, name in CLASS_BY_SIDES.items() if name == interference_class]
+    return any(side.is_known and side.is_high != is_high for side, is_high in zip(sides, are_high, strict=True))

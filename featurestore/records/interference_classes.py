@@ -4,7 +4,7 @@
 must not import scikit-learn.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from typing import Any, Final
@@ -22,15 +22,29 @@ class InterferenceClass(StrEnum):
 
 #: The two questions that the classifier answers.
 SIDES: Final = (InterferenceClass.NOISY, InterferenceClass.SENSITIVE)
+#: The class by whether the caused and the suffered side are high.
+CLASS_BY_SIDES: Final = {
+    (True, True): InterferenceClass.BOTH,
+    (True, False): InterferenceClass.NOISY,
+    (False, True): InterferenceClass.SENSITIVE,
+    (False, False): InterferenceClass.NEUTRAL,
+}
+#: A side is high from this score on. It is the smallest slowdown that counts as interference in a pair. The side also
+#: needs a found pair, or an interval that lies above half of this value.
+MIN_SCORE: Final = 0.05
 #: The order in which tables list the classes.
 CLASS_ORDER: Final = (InterferenceClass.BOTH, *SIDES, InterferenceClass.NEUTRAL, InterferenceClass.UNKNOWN)
 
 
 class ClassSource(StrEnum):
-    """Whether a class comes from the workload's own runs or windows alone, or needs the classifier."""
+    """Whether a class comes from the workload's own runs or windows alone, from the classifier, or from a user."""
 
     MEASURED = "measured"
     PREDICTED = "predicted"
+    IMPORTED = "imported"
+
+
+_UNMEASURED_SOURCES: Final = (ClassSource.PREDICTED, ClassSource.IMPORTED)
 
 
 class ClassReason(StrEnum):
@@ -77,6 +91,8 @@ def describe_profile(profile: Mapping[str, Any]) -> str:
     clauses = []
     if profile["class_source"] == ClassSource.PREDICTED:
         clauses.append("predicted from functions with similar usage")
+    if profile["class_source"] == ClassSource.IMPORTED:
+        clauses.append("imported from a file, and not measured yet")
     if profile["class_source"] == ClassSource.MEASURED:
         if profile["slowdown_caused"] is not None:
             size = _describe_size(profile["slowdown_caused"], profile["caused_through"])
@@ -94,24 +110,33 @@ def describe_profile(profile: Mapping[str, Any]) -> str:
 def label_class(profile: Mapping[str, Any]) -> str:
     """Return the class of a profile for a table, such as "noisy" or "noisy (predicted)"."""
     name = profile["interference_class"] or InterferenceClass.UNKNOWN
-    return f"{name} (predicted)" if profile["class_source"] == ClassSource.PREDICTED else str(name)
+    source = profile["class_source"]
+    return f"{name} ({source})" if source in _UNMEASURED_SOURCES else str(name)
 
 
 def count_classes(profiles: Iterable[Mapping[str, Any]]) -> dict[str, str]:
     """Return the size of each class that occurs, such as "12 (3 predicted)", in `CLASS_ORDER`."""
-    totals = Counter[str]()
-    predicted = Counter[str]()
+    sources = defaultdict[str, Counter[str]](Counter)
     for profile in profiles:
-        name = profile["interference_class"] or InterferenceClass.UNKNOWN
-        totals[name] += 1
-        predicted[name] += profile["class_source"] == ClassSource.PREDICTED
+        sources[profile["interference_class"] or InterferenceClass.UNKNOWN][profile["class_source"]] += 1
     counts = {}
-    for name in CLASS_ORDER:
-        if predicted[name]:
-            counts[name.value] = f"{totals[name]:,} ({predicted[name]:,} predicted)"
-        elif totals[name]:
-            counts[name.value] = f"{totals[name]:,}"
+    for name in filter(sources.__contains__, CLASS_ORDER):
+        sizes = sources[name]
+        parts = ", ".join(f"{sizes[source]:,} {source}" for source in _UNMEASURED_SOURCES if sizes[source])
+        counts[name.value] = f"{sizes.total():,} ({parts})" if parts else f"{sizes.total():,}"
     return counts
+
+
+#: The figures of the classifier for each measured class, which a model saves under ``CLASS/NAME``.
+CLASS_SCORES: Final = ("precision", "recall", "baseline_precision", "baseline_recall")
+PREDICTED_COUNTS: Final = {name: f"predicted_{name}" for name in CLASS_BY_SIDES.values()}
+
+
+def read_class_scores(figures: Mapping[str, float]) -> dict[str, dict[str, float | None]]:
+    """Return the `CLASS_SCORES` and `PREDICTED_COUNTS` of each class, or nothing if the classifier was not tested."""
+    columns = (*CLASS_SCORES, *PREDICTED_COUNTS.values())
+    scores = {name: {column: figures.get(f"{name}/{column}") for column in columns} for name in PREDICTED_COUNTS}
+    return {name.value: row for name, row in scores.items() if row[PREDICTED_COUNTS[name]] is not None}
 
 
 def describe_classifier(figures: Mapping[str, float]) -> str:

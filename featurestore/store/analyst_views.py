@@ -6,6 +6,7 @@ Nobody queries them in the store. They are copied out of it in short transaction
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from featurestore.records.interference_classes import CLASS_SCORES, PREDICTED_COUNTS
 from featurestore.records.verdicts import Reason, Verdict
 from featurestore.store import time_ranges
 from featurestore.store.database import Store
@@ -29,6 +30,12 @@ _NODE_METRICS: Final = (
     "cpu_pressure",
     "memory_pressure",
     "io_pressure",
+)
+
+
+_CLASSIFIER_FIGURES: Final = ", ".join(
+    f"(figures ->> (interference_class || '/{name}'))::{'DOUBLE' if name in CLASS_SCORES else 'BIGINT'} AS {name}"
+    for name in (*CLASS_SCORES, *PREDICTED_COUNTS.values())
 )
 
 
@@ -69,6 +76,12 @@ VIEWS: Final[Mapping[str, str]] = {
         ) ANTI JOIN pairs USING (model, cluster, victim, aggressor)
     """,
     "profiles": PROFILES,
+    "classifier_scores": f"""
+        SELECT cluster, interference_class, {_CLASSIFIER_FIGURES}
+        FROM (SELECT cluster, metrics::JSON -> 'classifier' AS figures FROM models WHERE active),
+            unnest({list(map(str, PREDICTED_COUNTS))}) AS classes(interference_class)
+        WHERE predicted_neutral IS NOT NULL ORDER BY ALL
+    """,
     "nodes": """
         WITH latest AS (
             SELECT cluster, name AS node, max("at") AS used_at,

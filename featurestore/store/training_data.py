@@ -16,6 +16,7 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.array_types import Ints
 from featurestore.arrow_conversion import encode_strings, to_ints
+from featurestore.records.interference_classes import InterferenceClass
 from featurestore.schemas import OTHER_PODS_MARGIN
 from featurestore.store import activation_pods, imported_pods, queries, regions
 from featurestore.store.database import Store
@@ -257,3 +258,9 @@ def list_clusters(con: DuckDBPyConnection) -> list[str]:
     tables = ("activations", "placements", "declared_profiles", "node_specs", "windows", "slices")
     result = con.execute(" UNION ".join(f"SELECT cluster FROM {table}" for table in tables) + " ORDER BY 1")
     return [cluster for (cluster,) in result.fetchall()]
+
+
+def read_imported_classes(con: DuckDBPyConnection, cluster: str) -> dict[str, str]:
+    """Return the interference class of each function for which a user has imported one and not withdrawn it."""
+    query = "SELECT function, interference_class FROM declared_profiles WHERE cluster = ? AND interference_class <> ?"
+    return dict(con.execute(query, [cluster, InterferenceClass.UNKNOWN.value]).fetchall())

@@ -302,30 +302,46 @@ def merge_workflows(con: DuckDBPyConnection, batch: StagedBatch) -> int:
     return rows
 
 
+_DECLARED_AMOUNTS = "cpu_cores, memory_bytes, network_bytes_per_s, disk_bytes_per_s"
+
+
 def merge_profiles(con: DuckDBPyConnection, batch: StagedBatch) -> int:
-    """Store the resource usage that users declared per function and node type, and return the number of changes."""
-    amounts = "cpu_cores, memory_bytes, network_bytes_per_s, disk_bytes_per_s"
+    """Store the usage and the class that users declared per function and node type. Return the number of changes.
+
+    A row with only a class keeps the stored usage, and a row without a class keeps the stored class.
+    """
+    amounts = ", ".join(f"if(has_only_class, d.{name}, l.{name}) AS {name}" for name in _DECLARED_AMOUNTS.split(", "))
     con.execute(
         f"""
-        CREATE OR REPLACE TEMP TABLE other AS SELECT listed.* FROM listed WHERE NOT EXISTS (
-            FROM declared_profiles AS d
-            WHERE d.cluster = $cluster AND d.function = listed.function AND d.node_type = listed.node_type
-                AND ({_qualify("d", amounts)}) IS NOT DISTINCT FROM ({_qualify("listed", amounts)}))
+        CREATE OR REPLACE TEMP TABLE other AS
+        SELECT cluster, function, node_type, {amounts},
+            coalesce(l.interference_class, d.interference_class) AS interference_class
+        FROM (
+            SELECT $cluster AS cluster, *,
+                interference_class IS NOT NULL AND coalesce({_DECLARED_AMOUNTS}) IS NULL AS has_only_class
+            FROM listed
+        ) AS l LEFT JOIN declared_profiles AS d USING (cluster, function, node_type)
+        EXCEPT SELECT * EXCLUDE (seen) FROM declared_profiles
         """,
         {"cluster": batch.cluster},
     )
     con.execute(
         """
-        DELETE FROM declared_profiles USING other WHERE declared_profiles.cluster = $cluster
-            AND declared_profiles.function = other.function AND declared_profiles.node_type = other.node_type
+        DELETE FROM declared_profiles AS d USING other
+        WHERE d.cluster = other.cluster AND d.function = other.function AND d.node_type = other.node_type
+        """
+    )
+    changes = execute_counting(
+        con, "INSERT INTO declared_profiles BY NAME SELECT *, ? AS seen FROM other", [batch.at]
+    )
+    con.execute(  # A function has one class for all node types.
+        """
+        UPDATE declared_profiles AS d SET interference_class = l.interference_class FROM listed AS l
+        WHERE d.cluster = ? AND d.function = l.function AND d.interference_class <> l.interference_class
         """,
-        {"cluster": batch.cluster},
+        [batch.cluster],
     )
-    return execute_counting(
-        con,
-        f"INSERT INTO declared_profiles SELECT $cluster, function, node_type, {amounts}, $at FROM other",
-        {"cluster": batch.cluster, "at": batch.at},
-    )
+    return changes
 
 
 def merge_disks(con: DuckDBPyConnection, batch: StagedBatch) -> int:

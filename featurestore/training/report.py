@@ -92,6 +92,10 @@ def build_report(
         problems = []
     problems.append(": ".join(filter(None, describe_usable_share(result.metrics["attribution"], _REPORTED_BELOW))))
     problems += _describe_window_problems(windows, result.metrics["pairs"])
+    if unused := result.metrics.get("unused_classes"):
+        problems.append(
+            f"an imported class applies once its function has run: {len(unused):,} have not, such as {unused[0]}"
+        )
     return TrainingReport(
         cluster=model.cluster,
         model=model.model,

@@ -5,7 +5,7 @@ saves one model. The database is only open for short transactions. Fitting works
 and other training runs can use the store in the meantime.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from time import monotonic
@@ -99,7 +99,8 @@ class Trainer:
             )
         result = window_training.combine_results(result, windows)
         if windows.reason or (result.changed and "interference_profiles" not in result.details):
-            result = _add_interference_profiles(result)
+            imported = self.store.read(lambda con: training_data.read_imported_classes(con, self.cluster))
+            result = _add_interference_profiles(result, imported)
         finished = self.now()
         duration = timedelta(seconds=monotonic() - started_s)
 
@@ -155,14 +156,17 @@ class Trainer:
         self.store.write(commit)
 
 
-def _add_interference_profiles(result: TrainingResult) -> TrainingResult:
+def _add_interference_profiles(result: TrainingResult, imported: Mapping[str, str]) -> TrainingResult:
     tables = result.tables
     profiles, skill = build_interference_profiles(
         tables["pairs"],
         result.details["window_pairs"],
         tables["functions"],
         result.details["fits"],
+        imported=imported,
         may_be_full=result.metrics.get("may_be_full", False),
     )
     details = {**result.details, "interference_profiles": profiles}
-    return replace(result, details=details, metrics={**result.metrics, "classifier": skill})
+    seen = {*tables["functions"]["function"].to_pylist(), *details["workload_profiles"]["workload"].to_pylist()}
+    metrics = {**result.metrics, "classifier": skill, "unused_classes": sorted(imported.keys() - seen)}
+    return replace(result, details=details, metrics=metrics)

@@ -19,7 +19,7 @@ from pipeline.hive_partitions import parse_partition
 from pipeline.importers import value_spellings
 from pipeline.importers.table_reader import Bools, RawTable, is_string_type, read_table
 from pipeline.objects.workloads import group_run_names
-from pipeline.schemas import ACTIVATIONS, IMPORTED_UID_PREFIX, PLACEMENTS, PROFILES, make_schema
+from pipeline.schemas import ACTIVATIONS, IMPORTED_UID_PREFIX, INTERFERENCE_CLASSES, PLACEMENTS, PROFILES, make_schema
 
 #: A validated table, and the names of the file's columns that were ignored.
 ImportedTable = tuple[pa.Table, tuple[str, ...]]
@@ -142,18 +142,18 @@ def to_placement_rows(rows: pa.Table, at: datetime) -> pa.Table:
 
 
 def read_profiles(file: Path) -> ImportedTable:
-    """Read a CSV or Parquet file in which users declare the resource usage of their functions.
+    """Read a CSV or Parquet file in which users declare the resource usage or the class of their functions.
 
     Returns:
         A table with the schema `pipeline.schemas.PROFILES`, and the names of the ignored columns.
 
     Raises:
-        BadInput: For the first invalid row, or if the file has no resource usage column.
+        BadInput: For the first invalid row, or if the file has no column for either.
     """
     raw = read_table(file, PROFILES, required=("function",))
     amounts = [field.name for field in PROFILES if pa.types.is_floating(field.type)]
-    if not set(amounts) & set(raw.table.column_names):
-        raise BadInput(f"{file}: no resource usage column; add at least one of {', '.join(amounts)}")
+    if not {*amounts, "interference_class"} & set(raw.table.column_names):
+        raise BadInput(f"{file}: no resource usage column; add interference_class or one of {', '.join(amounts)}")
     return raw.convert(_convert_profiles), unknown_columns(raw, PROFILES)
 
 
@@ -167,7 +167,20 @@ def _convert_profiles(raw: RawTable) -> pa.Table:
         if pa.types.is_floating(field.type):
             raw.reject_rows(field.name, _to_mask(pc.less(columns[field.name], 0.0), False), "is negative")
     columns["node_type"] = pc.fill_null(columns["node_type"], "")
+    columns["interference_class"] = _convert_classes(raw, columns["function"], columns["interference_class"])
     return pa.table(columns).cast(PROFILES)
+
+
+def _convert_classes(raw: RawTable, functions: pa.ChunkedArray, texts: pa.ChunkedArray) -> pa.ChunkedArray:
+    classes = pc.utf8_lower(texts)
+    is_invalid = pc.and_(pc.is_valid(classes), pc.invert(pc.is_in(classes, pa.array(INTERFERENCE_CLASSES))))
+    problem = f"is not one of {', '.join(INTERFERENCE_CLASSES)}"
+    raw.reject_rows("interference_class", _to_mask(is_invalid, False), problem)
+    labelled = pa.table({"function": functions, "class": classes}).drop_null()
+    first = labelled["class"].take(pc.index_in(functions, labelled["function"]))
+    is_conflict = _to_mask(pc.not_equal(classes, first), False)
+    raw.reject_rows("interference_class", is_conflict, "differs from the class in an earlier row of this function")
+    return classes
 
 
 def unknown_columns(raw: RawTable, schema: pa.Schema) -> tuple[str, ...]:

@@ -9,7 +9,7 @@ slowdowns that each of them causes in a typical neighbour and suffers from one, 
 import numpy as np
 
 from featurestore.array_types import Floats
-from featurestore.records.interference_classes import InterferenceClass, describe_profile
+from featurestore.records.interference_classes import MIN_SCORE, SIDES, InterferenceClass, describe_profile
 from rules.framework.advice import Advice, Expression, NodeMetric, PodTerm, Reason, Term, empty_advice
 from rules.framework.request import Request
 from rules.framework.score_scaling import grades_to_scores
@@ -93,9 +93,10 @@ def _typical_slowdowns(view: View) -> Floats:
     slowdowns = np.zeros(len(view.functions))
     for name, profile in view.snapshot.profiles.items():
         if name in view.functions.index and profile["interference_class"] != InterferenceClass.NEUTRAL:
-            caused = profile["slowdown_caused"] or 0.0
-            suffered = profile["slowdown_suffered"] or 0.0
-            slowdowns[view.functions.index[name]] = caused + suffered
+            for side, column in zip(SIDES, ("slowdown_caused", "slowdown_suffered"), strict=True):
+                # A predicted or imported class may have no measured slowdown.
+                is_high = profile["interference_class"] in (side, InterferenceClass.BOTH)
+                slowdowns[view.functions.index[name]] += max(profile[column] or 0.0, MIN_SCORE * is_high)
     return slowdowns
 
 
@@ -120,9 +121,13 @@ def _pod_count_metric(pod_counts: Floats) -> NodeMetric:
 
 def _slowdown_metric(slowdowns: Floats) -> NodeMetric:
     return NodeMetric(
-        lambda slowdown: f"runs noisy or sensitive functions (typical slowdowns add up to {100 * slowdown:.0f} %)",
+        lambda total: f"runs noisy or sensitive functions (typical slowdowns add up to {_format_percent(total)})",
         np.where(slowdowns > 0, slowdowns, np.nan),
     )
+
+
+def _format_percent(share: float) -> str:
+    return f"{100 * share:.0f} %" if share >= 0.01 else "under 1 %"
 
 
 def _isolation_terms(request: Request, policy: Policy) -> tuple[Term, ...]:

@@ -10,7 +10,14 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
-from colocation_advisor import BadInput, ColocationError, FeatureStore, FunctionInterferenceModel, NoisyNeighbourModel, datasets
+from colocation_advisor import (
+    BadInput,
+    ColocationError,
+    FeatureStore,
+    FunctionInterferenceModel,
+    NoisyNeighbourModel,
+    datasets,
+)
 from colocation_advisor.cli import main
 from featurestore.features.exposure import to_matrix
 from featurestore.functions.features.design_matrix import compute_exposure

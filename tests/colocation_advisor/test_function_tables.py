@@ -11,6 +11,7 @@ import pytest
 
 from colocation_advisor.cli import main
 from colocation_advisor.server.api.sources import read_sources
+from colocation_advisor.server.metrics.model import training_metrics
 from featurestore.registry.snapshot_file import write_snapshot
 from jobs.config import Settings
 from jobs.runtime.status_files import STATUS_FILE, JobStatus, Status, write_status
@@ -48,7 +49,9 @@ SNAPSHOT = replace(
     learning={
         "c1": {
             "activations": {"fitted_until": (NOW - timedelta(days=12)).timestamp()},
-            "classifier": {"noisy/accuracy": 0.95, "noisy/examples": 40, "noisy/has_skill": 1},
+            "classifier": {"noisy/accuracy": 0.95, "noisy/examples": 40, "noisy/has_skill": 1}
+            | {f"noisy/predicted_{name}": 0 for name in ("both", "sensitive")}
+            | {"noisy/predicted_noisy": 7, "noisy/predicted_neutral": 1, "noisy/recall": 0.875},
         }
     },
 )
@@ -87,6 +90,13 @@ def test_workloads_filters_by_class(colocate):
     assert read_column(colocate("workloads", "--class", "noisy", "-o", "csv"), "workload") == ["d", "e"]
 
 
+def test_the_metrics_have_the_confusion_matrix_and_no_undefined_ratio():
+    values = {family.name: [each.value for each in family.samples] for family in training_metrics(SNAPSHOT, 1)}
+    assert values["colocation_classifier_functions"] == [0, 7, 0, 1]
+    assert values["colocation_classifier_recall_ratio"] == [0.875]
+    assert values["colocation_classifier_precision_ratio"] == []
+
+
 def test_observed_pairs_come_first(colocate):
     assert read_column(colocate("interference", "-o", "csv"), "aggressor") == ["e", "b", "d"]
 
@@ -95,6 +105,7 @@ def test_observed_pairs_come_first(colocate):
 def test_the_page_of_workloads_counts_and_filters_the_classes(pages):
     html = pages.get("workloads", params={"class": "noisy"}).text
     assert "2 (1 predicted)" in html and "95 % for noisy (tested on 40 functions)" in html
+    assert "Confusion matrix" in html and "88 %" in html
     assert [name for name in CLASSES if f"name={name}" in html] == ["d", "e"]
 
 

@@ -4,9 +4,9 @@ from collections.abc import Iterable
 
 from featurestore.incidents import victims
 from featurestore.incidents.shortages import detection
-from featurestore.profiles.interference_profiles import MIN_SCORE
 from featurestore.profiles.side_classifier import MIN_CONFIDENCE
 from featurestore.records.impact import IMPACT, Spell
+from featurestore.records.interference_classes import MIN_SCORE
 from featurestore.records.verdicts import THRESHOLDS
 from pipeline.formats import format_duration, format_share
 

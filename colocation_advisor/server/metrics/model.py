@@ -16,6 +16,7 @@ from prometheus_client.metrics_core import Metric
 
 from colocation_advisor.report.tables import read_function_profiles
 from colocation_advisor.server.metrics.gauge_builders import gauges_from_rows
+from featurestore.records.interference_classes import PREDICTED_COUNTS, read_class_scores
 from featurestore.records.verdicts import PairStatus
 from featurestore.schemas import ATTRIBUTION_METHODS, compute_usable_share
 from featurestore.snapshot import Snapshot, iter_rows
@@ -44,7 +45,7 @@ def attribution_metrics(snapshot: Snapshot) -> Iterator[Metric]:
 
 
 def training_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
-    """Yield gauges for how far recent durations drift from the predictions of the model."""
+    """Yield gauges for how far recent durations drift from the model, and for the quality of the classifier."""
     drift = GaugeMetricFamily(
         "colocation_function_drift",
         "Mean residual of recent activations, in standard deviations of the daily mean (largest values only)",
@@ -55,6 +56,33 @@ def training_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
         for function, value in drifting[:limit]:
             drift.add_metric((cluster, function), value)
     yield drift
+    yield from _classifier_metrics(snapshot)
+
+
+def _classifier_metrics(snapshot: Snapshot) -> Iterator[Metric]:
+    labels = ("cluster", "interference_class")
+    confusion = GaugeMetricFamily(
+        "colocation_classifier_functions",
+        "Functions by their measured class and the class that cross-validation predicts for them",
+        labels=(*labels, "predicted"),
+    )
+    ratios = {
+        score: GaugeMetricFamily(
+            f"colocation_classifier_{score}_ratio",
+            f"Cross-validated {score} for the class, of the classifier or of guessing the most frequent class",
+            labels=(*labels, "predictor"),
+        )
+        for score in ("precision", "recall")
+    }
+    for cluster, report in snapshot.learning.items():
+        for name, scores in read_class_scores(report.get("classifier", {})).items():
+            for predicted, column in PREDICTED_COUNTS.items():
+                confusion.add_metric((cluster, name, predicted.value), scores[column] or 0)
+            for score, family in ratios.items():
+                for predictor, value in (("classifier", scores[score]), ("baseline", scores[f"baseline_{score}"])):
+                    if value is not None:
+                        family.add_metric((cluster, name, predictor), value)
+    yield from (confusion, *ratios.values())
 
 
 def version_metrics(snapshot: Snapshot) -> Iterator[Metric]:
@@ -247,7 +275,7 @@ def workload_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
 def _interference_classes(rows: Iterable[Mapping[str, Any]]) -> Metric:
     family = GaugeMetricFamily(
         "colocation_workload_interference_class",
-        "1 for the workload's class (noisy, sensitive, both, neutral or unknown), which is measured or predicted",
+        "1 for the workload's class (noisy, sensitive, both, neutral or unknown), with the source of that class",
         labels=(*_WORKLOAD_LABELS, "interference_class", "source"),
     )
     for row in rows:

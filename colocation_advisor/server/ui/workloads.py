@@ -19,6 +19,7 @@ from colocation_advisor.report.outline import (
 )
 from colocation_advisor.report.pair_wording import describe_checks, describe_evidence
 from colocation_advisor.report.plots import render_time_chart
+from colocation_advisor.server.ui.classifier import render_classifier_scores
 from colocation_advisor.server.ui.context import Content, Context, Row
 from colocation_advisor.server.ui.incidents import list_incidents
 from colocation_advisor.server.ui.listing import (
@@ -133,6 +134,7 @@ def _render_classes(context: Context, profiles: Sequence[Row]) -> Content:
     figures = context.snapshot.learning.get(context.cluster, {}).get("classifier", {})
     if figures and not context.selection.is_restricted:
         yield note(describe_classifier(figures))
+        yield from render_classifier_scores(figures)
 
 
 def render_workload(context: Context) -> Content:

@@ -126,13 +126,14 @@ def build_model(summary: SliceSummary, declarations: Declarations, options: Esti
     pair_table = model.predict()
     pairs = output_tables.build_pair_table(pair_table, evidence)
 
-    declared_share = function_profiles.read_declared_amounts(declarations.declared) / capacity[0]
-    is_measured = np.isin(to_codes(declarations.declared["function"], functions), measured.function)
+    declared = _drop_bare_classes(declarations.declared)
+    declared_share = function_profiles.read_declared_amounts(declared) / capacity[0]
+    is_measured = np.isin(to_codes(declared["function"], functions), measured.function)
     shares = np.vstack([measured.share[measured.node_type < 0], declared_share[~is_measured]])
     limits = function_profiles.fit_level_thresholds(shares)
     levels = function_profiles.read_declared_levels(declarations.workflows, names)
     function_table = output_tables.build_function_table(
-        names, evidence.node_types, stats, measured, declarations.declared, declared_share, levels, limits
+        names, evidence.node_types, stats, measured, declared, declared_share, levels, limits
     )
     metrics = {
         **{name: summary.counts.get(name, 0) for name in ("activations", "composites", "placed", "training_rows")},
@@ -149,6 +150,12 @@ def build_model(summary: SliceSummary, declarations: Declarations, options: Esti
     published = {name: tables[name] for name in ("latencies", "concurrency", "co_runner_sets")}
     details = diagnostic_tables.build_fit_tables(functions, node_types, fits, pair_table, model.factors_)
     return TrainingResult({"pairs": pairs, "functions": function_table, **published}, metrics, details=details)
+
+
+def _drop_bare_classes(declared: pa.Table) -> pa.Table:
+    """Drop the rows that name a class and no usage, and so are no resource profiles."""
+    has_usage = np.isfinite(function_profiles.read_declared_amounts(declared)).any(axis=1)
+    return declared.filter(has_usage | declared["interference_class"].is_null().to_numpy())
 
 
 def count_statuses(pairs: pa.Table) -> dict[str, int]:

@@ -10,7 +10,12 @@ import pytest
 from featurestore.profiles.function_profiles import AMOUNTS, RESOURCES
 from featurestore.profiles.interference_profiles import build_interference_profiles
 from featurestore.profiles.side_classifier import predict_side
-from featurestore.records.interference_classes import describe_classifier, describe_profile
+from featurestore.records.interference_classes import (
+    describe_classifier,
+    describe_profile,
+    label_class,
+    read_class_scores,
+)
 from featurestore.schemas import DETAIL_TABLES
 from tests.support.snapshots import table
 
@@ -218,3 +223,22 @@ def test_reports_the_cross_validated_accuracy():
         table("pairs", pairs), table("window_pairs", ()), table("functions", functions), fits_table({})
     )
     assert re.findall(r"95 % for (\w+) \(tested on 40 ", describe_classifier(skill)) == ["noisy", "sensitive"]
+    # One function of each class of 20 is taken for the other class. The baseline guesses noisy for all 40.
+    scores = read_class_scores(skill)
+    assert list(scores["noisy"].values()) == [0.95, 0.95, 0.5, 1.0, 0, 19, 1, 0]
+    assert list(scores["sensitive"].values()) == [0.95, 0.95, None, 0.0, 0, 1, 19, 0]
+    assert list(scores["neutral"].values()) == [None, None, None, None, 0, 0, 0, 0]
+
+
+@pytest.mark.slow
+def test_an_imported_class_replaces_a_prediction_but_no_measurement():
+    harmless = [pair(victim, "light", 0.0) for victim in ("f0", "f2", "f4")]
+    imported = {"heavy": "neutral", "blank": "both", "f0": "noisy", "f1": "noisy", "light": "noisy"}
+    profiles = build(*build_cluster(np.tile([1, 4], 10), harmless), imported=imported)
+    assert {name: label_class(profiles[name]) for name in imported} == {
+        "heavy": "neutral (imported)",
+        "blank": "both (imported)",
+        "f0": "sensitive",
+        "f1": "noisy",
+        "light": "sensitive (predicted)",  # It was measured not to be noisy.
+    }

@@ -179,8 +179,8 @@ def test_reports_line_of_json_error(import_error, text, line):
 def test_rejects_profiles_without_usage_columns(import_error):
     message = import_error("function,colour,node_type\nns/f,red,t1\n", "profiles")
     assert message == (
-        ": no resource usage column; add at least one of cpu_cores, memory_bytes, network_bytes_per_s, "
-        "disk_bytes_per_s"
+        ": no resource usage column; add interference_class or one of cpu_cores, memory_bytes, "
+        "network_bytes_per_s, disk_bytes_per_s"
     )
 
 

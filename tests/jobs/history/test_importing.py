@@ -8,7 +8,7 @@ import pyarrow as pa
 import pyarrow.parquet
 import pytest
 
-from featurestore.store import ingest, queries
+from featurestore.store import ingest, queries, training_data
 from featurestore.store.database import Store
 from jobs.config import Settings
 from jobs.history import importing
@@ -346,6 +346,35 @@ def test_profiles_replace_previous_declarations(run_import, file, store):
         ("f", "", 0.75, None),
         ("g", "t1", 1, 4),
     ]
+
+
+def test_classes_and_usage_can_be_imported_apart(run_import, file, store):
+    run_import("profiles", file("p.csv", "function,cpu_cores,interference_class\nf,1,noisy\ng,2,both\nh,3,\n"))
+    run_import("profiles", file("q.csv", "function,interference_class\nf, Neutral\nnew,sensitive\n"))
+    run_import("profiles", file("r.csv", "function,cpu_cores\ng,4\n"))
+    rows = store.read(lambda con: queries.read_declared_profiles(con, "c1")).to_pylist()
+    assert {row["function"]: (row["cpu_cores"], row["interference_class"]) for row in rows} == {
+        "f": (1, "neutral"),
+        "g": (4, "both"),
+        "h": (3, None),
+        "new": (None, "sensitive"),
+    }
+
+
+def test_a_later_class_applies_to_all_node_types_and_can_be_withdrawn(run_import, file, store):
+    run_import(
+        "profiles", file("p.csv", "function,node_type,cpu_cores,interference_class\nf,t1,1,noisy\ng,t1,1,both\n")
+    )
+    run_import("profiles", file("q.csv", "function,interference_class\nf,neutral\ng,unknown\n"))
+    assert store.read(lambda con: training_data.read_imported_classes(con, "c1")) == {"f": "neutral"}
+
+
+@pytest.mark.parametrize(
+    ("row", "problem"), [("g,loud", "'loud': is not one of noisy, "), ("f,both", "'both': differs")]
+)
+def test_rejects_an_unknown_or_conflicting_class(run_import, file, row, problem):
+    with pytest.raises(BadInput, match=f"line 3: interference_class {problem}"):
+        run_import("profiles", file("p.csv", f"function,interference_class\nf,noisy\n{row}\n"))
 
 
 def test_rejects_invalid_profile_amounts(run_import, file):

@@ -41,7 +41,9 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Store:
             "INSERT INTO activations SELECT * REPLACE ('named' AS activation_id, 'n%/ 1' AS node) FROM activations"
             " LIMIT 1"
         )
-        execute("INSERT INTO declared_profiles VALUES (?, 'guest/f0', '', 1, 2, 3, NULL, ?)", [CLUSTER, BEGIN])
+        execute(
+            "INSERT INTO declared_profiles VALUES (?, 'guest/f0', '', 1, 2, 3, NULL, ?, 'noisy')", [CLUSTER, BEGIN]
+        )
         execute("INSERT INTO workflows VALUES (?, 'ns', 'w', ?, '{}')", [CLUSTER, BEGIN])
 
     filled.write(more)

@@ -720,6 +720,17 @@ def test_unknown_function_avoids_noisy_functions_and_names_its_predicted_class()
     assert any("noisy" in reason and "20 %" in reason for reason in recommendation.nodes[1].reasons)
 
 
+def test_unknown_function_avoids_a_class_without_a_measured_slowdown():
+    scenario = Scenario(
+        [node("A"), node("B")],
+        pods=[running_pod("x", "A"), running_pod("y", "B")],
+        functions=("x", "y"),
+        concurrency={("A", "x"): 1.0, ("B", "y"): 1.0},
+        summaries={"x": {"interference_class": "noisy", "class_source": "imported"}},
+    )
+    assert ranked_names(scenario.advise(pod("newf"))) == ["B", "A"]
+
+
 SELECTOR = {"app": "redis", "tier": "cache"}
 WITH_SERVICE = Scenario(
     [node("A"), node("B")],
