@@ -16,6 +16,7 @@ from diagnosis.problems.titles import (
 )
 from featurestore.records.finding_parts import Action, FindingState, Severity
 from featurestore.records.findings import Dependency, Finding, Findings, Unexplained
+from featurestore.records.impact import IMPACT
 from featurestore.records.problems import Problem
 from featurestore.records.proofs import FixVerdict
 from pipeline.formats import (
@@ -157,8 +158,9 @@ def _describe_later_harm(worst: Finding, others: Sequence[Finding], until: datet
     own = read_last_harm(worst)
     if own is None or worst.state is not FindingState.ACTIVE:
         return ""
-    latest = format_time(max([own, *filter(None, map(read_last_harm, others))]), until)
-    return "" if latest == format_time(own, until) else f"; other harm from this cause was seen at {latest}"
+    latest = max([own, *filter(None, map(read_last_harm, others))])
+    is_later = latest - own >= IMPACT.alert_duration
+    return f"; other harm from this cause was seen at {format_time(latest, until)}" if is_later else ""
 
 
 def _find_fallback(action: Action, worst: Finding, plan: Sequence[Action]) -> Action | None:
