@@ -55,8 +55,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     args = _parse_arguments(arguments)
     names = BENCHMARKS if args.all or (args.soak and not args.names) else (args.names or DEFAULT)
     machine = f"{platform.machine()}, {os.cpu_count()} CPUs, Python {platform.python_version()}, scale {args.scale:g}"
-    commit = read_commit()
-    print(f"commit {commit}; {machine}")
+    print(f"commit {read_commit()}; {machine}")
     missed: list[str] = []
     failed: list[str] = []
     for name in names:
@@ -76,11 +75,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
             continue
         if not figures:
             continue
-        table = format_table(figures)
-        print(f"\n## {name}\n{table}", flush=True)
+        print(f"\n## {name}\n{format_table(figures)}", flush=True)
         if args.results:
-            section = name + (", soak" if args.soak else "") + (f", scale {args.scale:g}" if args.scale != 1 else "")
-            save_results(RESULTS, section, commit, machine, table)
+            options = (" --soak" if args.soak else "") + (f" --scale {args.scale:g}" if args.scale != 1 else "")
+            save_results(RESULTS, name, name + options, figures)
         missed += [figure.name for figure in figures if figure.met is False]
     for label, entries in (("missed", missed), ("failed", failed)):
         if entries:

@@ -1,17 +1,18 @@
 """Figures, summaries of repeated timings, and the Markdown tables in RESULTS.md."""
 
-import platform
+import os
 import shutil
 import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from pathlib import Path
 
 import numpy as np
 
 #: The default number of repetitions of a timing.
 ROUNDS = 7
+#: In a section of the results, the line that begins like this follows the method and precedes the table.
+_COMMAND = "`python -m benchmarks "
 
 
 class MissingRequirement(Exception):
@@ -109,22 +110,34 @@ def read_commit() -> str:
     return f"{commit}-dirty" if changes else commit
 
 
-def save_results(path: Path, section: str, commit: str, machine: str, table: str) -> None:
-    """Add or replace one section of a results file, keeping its summary, and the sections sorted by name."""
+def save_results(path: Path, name: str, arguments: str, figures: Sequence[Figure]) -> None:
+    """Replace the command and the table in a benchmark's section. Its method stays, and the sections stay sorted."""
     text = path.read_text(encoding="utf-8") if path.exists() else "# Results\n"
-    summary, sections = text.partition("\n## ")[0], _parse_sections(text)
-    timestamp = f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC"
-    system = f"{_describe_hardware()}, {platform.system()} {platform.release()}"
-    sections[section] = f"{timestamp}, commit {commit}; {machine}; {system}\n\n{table}\n"
-    body = "".join(f"\n## {name}\n\n{content}" for name, content in sorted(sections.items()))
-    path.write_text(summary + body, encoding="utf-8")
+    introduction = text.partition("\n## ")[0]
+    sections = _parse_sections(text)
+    method = sections.get(name, "").partition(_COMMAND)[0]
+    sections[name] = f"{method}{_COMMAND}{arguments}`, on {_describe_hardware()}:\n\n{_format_results(figures)}"
+    body = "".join(f"\n## {title}\n\n{content}" for title, content in sorted(sections.items()))
+    path.write_text(introduction + body, encoding="utf-8")
+
+
+def _format_results(figures: Sequence[Figure]) -> str:
+    """Format a table without empty columns, in which a value that misses its goal is bold."""
+    header = ("figure", "value", "baseline", "goal")
+    rows = []
+    for figure in figures:
+        label = f"{figure.name} ({figure.note})" if figure.note else figure.name
+        value = f"{figure.value:.4g} {figure.unit}".strip()
+        baseline = "" if figure.baseline is None else f"{figure.baseline:.4g} {figure.unit}".strip()
+        rows.append((label, f"**{value}**" if figure.met is False else value, baseline, figure.goal))
+    columns = [(title, "---", *cells) for title, *cells in zip(header, *rows, strict=True) if any(cells)]
+    return "".join(f"| {' | '.join(cells)} |\n" for cells in zip(*columns, strict=True))
 
 
 def _describe_hardware() -> str:
     lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
     model = next((line.partition(":")[2].strip() for line in lines if line.startswith("model name")), "unknown CPU")
-    memory_kib = Path("/proc/meminfo").read_text(encoding="utf-8").split()[1]
-    return f"{model}, {int(memory_kib) / 2**20:.0f} GiB"
+    return f"{os.cpu_count()} cores ({model})"
 
 
 def _parse_sections(text: str) -> dict[str, str]:

@@ -57,17 +57,15 @@ def test_a_missed_goal_or_an_exception_fails_the_command(name: str, code: int) -
 
 
 @pytest.mark.usefixtures("benchmarks")
-def test_each_scale_has_a_separate_results_section(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_benchmark_has_one_table_with_its_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(command, "RESULTS", tmp_path / "RESULTS.md")
-    for arguments in (["meets"], ["meets", "--scale", "10"], ["meets", "--scale", "0.5"]):
+    for arguments in (["meets"], ["meets", "--scale", "10"]):
         command.main([*arguments, "--results"])
     lines = (tmp_path / "RESULTS.md").read_text(encoding="utf-8").splitlines()
-    assert [line for line in lines if line.startswith("## ")] == [
-        "## meets",
-        "## meets, scale 0.5",
-        "## meets, scale 10",
-    ]
-    assert sum(line.startswith("| speed | 20 /s |") for line in lines) == 1
+    assert [line for line in lines if line.startswith("## ")] == ["## meets"]
+    assert sum(line.startswith("`python -m benchmarks meets --scale 10`") for line in lines) == 1
+    [row] = [line for line in lines if line.startswith("| speed")]
+    assert row.startswith("| speed | 20 /s |")
 
 
 @pytest.mark.usefixtures("benchmarks")
@@ -91,15 +89,16 @@ def test_rounds_are_passed_to_the_benchmarks_that_take_them(
     assert f"| rounds | {expected}  |" in capsys.readouterr().out
 
 
-def test_saving_results_replaces_only_their_section(tmp_path: Path) -> None:
+def test_saving_results_keeps_the_method_and_the_other_sections(tmp_path: Path) -> None:
     path = tmp_path / "RESULTS.md"
-    for section, table in (("two", "| old |"), ("one", "| other |"), ("two", "| new |")):
-        save_results(path, section, "0123abcd", "a machine", table)
+    path.write_text("# Results\n\n## two\n\nThe method.\n\n`python -m benchmarks two`:\n\n| old |\n")
+    save_results(path, "one", "one", [Figure("other", 1, "s")])
+    save_results(path, "two", "two", [Figure("new", 3, "s", goal="2 s", met=False)])
 
     text = path.read_text()
-    assert "| old |" not in text
-    assert text.count("commit 0123abcd; a machine") == 2
-    assert text.index("## one") < text.index("| other |") < text.index("## two") < text.index("| new |")
+    assert "| old |" not in text and "baseline" not in text
+    parts = ("## one", "| other | 1 s |\n", "## two", "The method.", "| new | **3 s** | 2 s |\n")
+    assert sorted(parts, key=text.index) == list(parts)
 
 
 @pytest.mark.slow
