@@ -318,6 +318,7 @@ def test_declarations_apply_until_a_profile_is_measured(simulated):
             "memory_bytes": [1e9, None],
             "network_bytes_per_s": pa.array([None, None], pa.float64()),
             "disk_bytes_per_s": pa.array([None, None], pa.float64()),
+            "interference_class": [None, "noisy"],
         }
     )
     workflows = pa.table({"namespace": ["wf"], "document": [document]})
