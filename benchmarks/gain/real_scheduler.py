@@ -27,7 +27,7 @@ def run(scale: float) -> list[Figure]:
     """Play the two days with each scheduler, with and without the webhook."""
     world = World(_CASE)
     snapshot = webhook.publish(world, score.train(_CASE, world.history))
-    advised = world.measure(Change(placer=partial(webhook.Webhook, snapshot)), draws=2)
+    advised = world.measure(Change(placer=partial(webhook.Webhook, snapshot)), draws=1)
     simulated = 1 - advised.lost_h / world.measure(Change()).lost_h
     lost_h = []
     for model in (None, snapshot):
