@@ -429,7 +429,7 @@ class Pairs:
         its estimated slowdown if it does not interfere, and at least `typical_slowdown` if it does.
 
         The estimate of such an unlikely pair is shrunk towards zero, which hides many small slowdowns. If its factors
-        are known, it gets the mean of that estimate and their product instead.
+        are known, it gets at least the mean of that estimate and their product.
         """
         slowdown = np.maximum(self.weight[rows], 0.0)
         probability = np.nan_to_num(self.probability[rows], nan=1.0)  # A computed share counts in full.
@@ -437,7 +437,7 @@ class Pairs:
         if_interfering = np.where(probable, slowdown, np.maximum(slowdown, self.typical_slowdown))
         mixed = if_interfering * probability + np.where(probable, 0.0, slowdown) * (1.0 - probability)
         product = functions.sensitivity[self.victim[rows]] * functions.pressure[self.aggressor[rows]]
-        return np.where(probable | np.isnan(product), mixed, (slowdown + product) / 2.0)
+        return np.where(probable, mixed, np.fmax(mixed, (slowdown + product) / 2.0))
 
     @property
     def typical_slowdown(self) -> float:
