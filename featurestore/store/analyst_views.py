@@ -100,7 +100,8 @@ VIEWS: Final[Mapping[str, str]] = {
         FROM regions ORDER BY cluster, namespace, stream_job, region
     """,
     "windows": """
-        SELECT cluster, "time", seconds, workload, pod, node, node_type, requests, latency_sum_s, slow_requests,
+        SELECT cluster, "time", seconds, workload, pod, node, node_type, requests,
+            coalesce(unadjusted_latency_sum_s, latency_sum_s) AS latency_sum_s, slow_requests,
             failed_requests, memory_bytes, memory_request_bytes, memory_limit_bytes,
             cpu_cores, network_bytes_per_s, disk_bytes_per_s, throttled_ratio, cpu_pressure,
             cpu_request_cores, cpu_limit_cores, node_cpu_cores

@@ -6,6 +6,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from featurestore.store import migrations, queries, upserts
+from featurestore.store.analyst_views import VIEWS
 from featurestore.store.database import Store
 from jobs.history.parquet_export import export_parquet
 from pipeline.schemas import CALLS
@@ -53,6 +54,11 @@ def test_the_usual_mix_is_kept_until_it_is_replaced_or_the_metric_changes(store)
         put(store, "workloads", {**cart, "latency_source": metric, "request_mix": mix, "at": NOON})
         stored += select(store, "SELECT request_mix FROM workloads")
     assert stored == [("first",), ("first",), ("second",), (None,)]
+
+
+def test_the_view_has_the_measured_latency_where_it_was_adjusted_to_the_usual_mix(store):
+    put(store, "windows", window(0, latency_sum_s=2.0), window(1, latency_sum_s=2.0, unadjusted_latency_sum_s=6.0))
+    assert select(store, f'SELECT latency_sum_s FROM ({VIEWS["windows"]}) ORDER BY "time"') == [(2.0,), (6.0,)]
 
 
 def insert(store, table, row):
