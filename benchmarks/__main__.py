@@ -18,6 +18,7 @@ BENCHMARKS = {
     "ingestion": "collection.ingestion",
     "cycle": "collection.cycle",
     "scan": "collection.scan",
+    "interfaces": "interfaces",
     "web_ui": "serving.web_ui",
     "page_flood": "serving.page_flood",
     "webhook": "serving.webhook",
