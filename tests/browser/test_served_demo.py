@@ -34,6 +34,7 @@ from pipeline.formats import format_lost
 from tests.support.alert_link import check_link_leads_to_fix
 from tests.support.browser import BrowserTab, needs_chromium, open_tab
 from tests.support.dashboards import panels
+from tests.support.figures import FigureCollector, list_disagreements
 from tests.support.http_server import Reply, serve_http
 from tests.support.panels import GrafanaCheck, PanelChecker
 from tests.support.prometheus import needs_prometheus, start_prometheus
@@ -188,6 +189,25 @@ def test_a_namespace_selects_findings_and_changes_none(demo: Demo, cluster: str,
     by_id = {each["id"]: each for each in whole["findings"] + whole["other_causes"]}
     findings = selected["findings"] + selected["other_causes"]
     assert findings == [by_id[each["id"]] for each in findings] != []
+
+
+@pytest.fixture(scope="module", params=CLUSTERS)
+def figures(demo: Demo, request: pytest.FixtureRequest) -> FigureCollector:
+    with httpx.Client(base_url=demo.url, timeout=120) as client:
+        collector = FigureCollector(client, demo.directory, request.param)
+        collector.read_outputs()
+    return collector
+
+
+def test_no_output_filter_or_range_changes_a_figure(figures: FigureCollector) -> None:
+    assert len({each.output for each in figures.readings if each.subject.startswith("slowed latency")}) > 10
+    assert figures.faults + list_disagreements(figures.readings, within_fields=True) == []
+
+
+@pytest.mark.xfail(reason="the headline, the harm, the story and the proof measure the latency separately")
+def test_all_parts_of_a_report_give_one_figure(figures: FigureCollector) -> None:
+    lines = list_disagreements(figures.readings)
+    assert not lines, "\n".join(lines)
 
 
 def test_an_alert_gives_the_size_of_the_headline(demo: Demo) -> None:

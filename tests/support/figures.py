@@ -6,8 +6,9 @@ The figures of a victim are its usual latency, its slowed latency, the duration 
 import html
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 import httpx
 import msgspec
@@ -29,8 +30,31 @@ _ARROW = re.compile(r"(?<!request )(?<!slow \()(?<![\d.,])[\d.,]+(?: [µm]?s)? �
 _DELAY_CELL = re.compile(r'name=(\w{16})"[^>]*>[^<]*</a></td><td[^>]*"Total delay"><span>([^<]+)')
 
 
+class Reading(NamedTuple):
+    """A figure's value in an output. Its `field` is the part of the report that holds it, such as a proof."""
+
+    subject: str
+    field: str
+    output: str
+    value: str
+
+
+def list_disagreements(readings: Iterable[Reading], *, within_fields: bool = False) -> list[str]:
+    """Return a line for each figure with several values. `within_fields` compares a field only with itself."""
+    figures = defaultdict[tuple[str, str], dict[str, str]](dict)
+    for each in readings:
+        key = each.subject, each.field if within_fields else ""
+        figures[key].setdefault(each.value, f"{each.value} in {each.field} of {each.output}")
+    return [f"{key[0]}: {'; '.join(values.values())}" for key, values in figures.items() if len(values) > 1]
+
+
 class FigureCollector:
-    """Reads the outputs for one cluster of the installation in `directory`."""
+    """Reads the outputs for one cluster of the installation in `directory`.
+
+    Attributes:
+        readings: The figures of the structured outputs.
+        faults: A line for each figure in a text that the JSON lacks, and for each missing title or finding.
+    """
 
     def __init__(self, client: httpx.Client, directory: Path, cluster: str) -> None:
         self._client = client
@@ -38,12 +62,11 @@ class FigureCollector:
         self._cluster = cluster
         self._listed = self._read_json({})
         self._findings = {each.id: each for each in self._listed.all_causes if not each.is_background}
-        #: The outputs that give each value, by problem, victim and figure.
-        self.readings = defaultdict[tuple[str, str, str], dict[str, list[str]]](lambda: defaultdict(list))
-        self._faults: list[str] = []
+        self.readings: list[Reading] = []
+        self.faults: list[str] = []
 
-    def list_disagreements(self) -> list[str]:
-        """Read all outputs, with and without a namespace and a range. Return a line for each disagreement."""
+    def read_outputs(self) -> None:
+        """Read all outputs, with and without a namespace and a range."""
         namespaces = self._list_namespaces()
         scopes = [{}, *({"since": since} for since in RANGES), *({"namespace": name} for name in namespaces)]
         scopes += [{"namespace": name, "since": RANGES[0]} for name in namespaces[:1]]
@@ -52,12 +75,6 @@ class FigureCollector:
         self._read_workloads()
         self._read_teams(namespaces)
         self._read_alerts()
-        differing = [
-            f"{' '.join(key)}: " + "; ".join(f"{value} in {sources[0]}" for value, sources in values.items())
-            for key, values in self.readings.items()
-            if len(values) > 1
-        ]
-        return differing + self._faults
 
     def _list_namespaces(self) -> list[str]:
         """Return the namespaces of the worst problem's victim and culprit, in which the others are mostly foreign."""
@@ -79,6 +96,9 @@ class FigureCollector:
     def _read_scope(self, scope: Mapping[str, str]) -> None:
         report = self._read_json(scope)
         self._record_report(report, f"the API {scope}")
+        if "namespace" not in scope:
+            missing = self._findings.keys() - {each.id for each in report.all_causes}
+            self.faults += [f"the API {scope} lacks the finding {each}" for each in sorted(missing)]
         file = self._directory / "figures.html"
         printed = self._run_findings(scope, "-o", "json", f"--html={file}")
         self._record_report(msgspec.json.decode(printed, type=Findings), f"the JSON {scope}")
@@ -101,9 +121,10 @@ class FigureCollector:
     def _read_workloads(self) -> None:
         """With a range, a workload's page and ``--workload`` measure that range."""
         for victim in dict.fromkeys(problem.victims[0] for problem in self._listed.problems):
-            for scope in ({}, *({"since": since} for since in RANGES)):
+            scopes = [{}, *({"since": since} for since in RANGES)]
+            for scope in scopes:
                 report = self._read_json({**scope, "workload": victim}) if scope else self._listed
-                self._record_report(report, f"the answer about the workload {scope}")
+                self._record_report(report, f"the API {scope}")
                 caused = [each for each in self._listed.findings if each.aggressor == victim]
                 page = self._get("/v1/pages/workload", {**scope, "name": victim})
                 self._check_text(page, report, report.all_causes + caused, f"the page of {victim} {scope}")
@@ -130,51 +151,50 @@ class FigureCollector:
                     summary = sample.labels["summary"]
                     self._check_text(summary, self._listed, [finding], "an alert")
                     if not (_ARROW.search(summary) or finding.harm.is_disruptive):
-                        self._faults.append(f"an alert has no size: {summary}")
+                        self.faults.append(f"an alert has no size: {summary}")
 
-    def _record(self, finding: Finding, figure: str, value: str, source: str) -> None:
+    def _record(self, finding: Finding, figures: Mapping[str, str], field: str, output: str) -> None:
         problem = next(each for each in self._listed.problems if finding.id in each.findings)
         cause = "/".join(problem.culprits[:1] or [problem.cause, problem.id[:4]])
-        self.readings[cause, finding.victim, figure][value].append(source)
+        for figure, value in figures.items():
+            self.readings.append(Reading(f"{figure} of {finding.victim} by {cause}", field, output, value))
 
-    def _record_latency(self, finding: Finding, usual_s: float, slowed_s: float | None, source: str) -> None:
-        self._record(finding, "usual latency", format_duration(usual_s), source)
-        if slowed_s is not None:
-            self._record(finding, "slowed latency", format_duration(slowed_s), source)
-
-    def _record_harm(self, listed: Finding, finding: Finding, source: str) -> None:
+    def _record_harm(self, listed: Finding, finding: Finding, output: str, part: str = "") -> None:
         """Record the figures of `finding`, which is another output's version of the `listed` one."""
+        name = listed.id[:4]
+        figures = {f"delay {name}": format_cost(finding).replace("-", "0 s"), f"severity {name}": finding.severity}
         times = finding.worst_times
         if times and times.latency_s:
-            self._record_latency(listed, *times.latency_s, f"the headline of {source}")
+            figures |= _format_latencies(*times.latency_s)
         if times and times.seconds:
-            self._record(listed, "duration", format_duration(times.seconds), f"the headline of {source}")
-        self._record(listed, f"delay ({listed.id[:4]})", format_cost(finding).replace("-", "0 s"), source)
-        self._record(listed, f"severity ({listed.id[:4]})", finding.severity, source)
+            figures["duration"] = format_duration(times.seconds)
+        self._record(listed, figures, f"the headline {name}{part}", output)
 
-    def _record_report(self, report: Findings, source: str) -> None:
+    def _record_report(self, report: Findings, output: str) -> None:
         """Record the JSON's figures. A part of a problem, such as one of many incidents, has its own slowed mean."""
-        parts = Counter((each.problem_id, each.victim) for each in self._listed.all_causes)
+        part = " in the answer about a workload" if report.breakdown else ""
+        counts = Counter((each.problem_id, each.victim) for each in self._listed.all_causes)
         for finding in report.all_causes:
             listed = self._findings.get(finding.id)
             if listed is None or listed.is_consequence:
                 continue
-            self._record_harm(listed, finding, source)
-            is_whole = parts[listed.problem_id, listed.victim] == 1
+            self._record_harm(listed, finding, output, part)
+            is_whole = counts[listed.problem_id, listed.victim] == 1
             harm = finding.harm
             if harm.usual_latency_s:
-                slowed_s = harm.latency_s if is_whole else None
-                self._record_latency(listed, harm.usual_latency_s, slowed_s, f"the harm of {source}")
+                figures = _format_latencies(harm.usual_latency_s, harm.latency_s if is_whole else None)
+                self._record(listed, figures, f"the harm {listed.id[:4]}{part}", output)
             for incident in (each for each in report.incidents if each.id in finding.incidents):
                 is_only = is_whole and len(finding.incidents) == len(incident.culprits) == 1
                 for victim in incident.victims:
                     if victim.workload == finding.victim and victim.latency_s:
                         usual_s, slowed_s = victim.latency_s
-                        self._record_latency(listed, usual_s, slowed_s if is_only else None, f"a story of {source}")
+                        figures = _format_latencies(usual_s, slowed_s if is_only else None)
+                        self._record(listed, figures, f"the story {incident.id[:4]}", output)
             relief = finding.proof.find_relief(finding.victim) if finding.proof else None
             if relief and relief.before.signal is Signal.LATENCY and finding.is_solved:
-                slowed_s = relief.before.value if is_whole else None
-                self._record_latency(listed, relief.before.usual, slowed_s, f"the proof of {source}")
+                figures = _format_latencies(relief.before.usual, relief.before.value if is_whole else None)
+                self._record(listed, figures, f"the proof {listed.id[:4]}", output)
 
     def _check_text(
         self, text: str, report: Findings, findings: list[Finding], source: str, titles: list[str] | None = None
@@ -183,12 +203,17 @@ class FigureCollector:
         delays = {finding.id: format_cost(finding) for finding in findings}
         for name, delay in _DELAY_CELL.findall(text):
             if delays.get(name) != delay:
-                self._faults.append(f"{source} has a delay of {delay}, and the JSON of {delays.get(name)}")
+                self.faults.append(f"{source} has a delay of {delay}, and the JSON of {delays.get(name)}")
         plain = " ".join(html.unescape(re.sub(r"<[a-z/][^>]*>", " ", text)).split())
         plain = plain.replace('"8 → 28 ms for', "")  # The example in the help text.
-        self._faults += [f"{source} lacks the title: {title}" for title in titles or () if title not in plain]
+        self.faults += [f"{source} lacks the title: {title}" for title in titles or () if title not in plain]
         unknown = set(_ARROW.findall(plain)).difference(_list_arrows(report, findings))
-        self._faults += [f"{source} has {arrow}, which the JSON lacks" for arrow in sorted(unknown)]
+        self.faults += [f"{source} has {arrow}, which the JSON lacks" for arrow in sorted(unknown)]
+
+
+def _format_latencies(usual_s: float, slowed_s: float | None) -> dict[str, str]:
+    latencies = {"usual latency": usual_s, "slowed latency": slowed_s}
+    return {name: format_duration(seconds) for name, seconds in latencies.items() if seconds is not None}
 
 
 def _list_arrows(report: Findings, findings: list[Finding]) -> Iterator[str]:
