@@ -1,7 +1,8 @@
 """Rule ``findings``: mention the open findings on each node, and break ties in favour of nodes that have none.
 
 Unlike the rule ``interference``, it needs no estimated slowdown, so it also knows of a single kill. One incident is
-too little evidence for anti-affinity, so it proposes no term.
+too little evidence for anti-affinity, so it proposes no term. But no saving of time makes up for a kill, so a node on
+which the pod would kill or be killed again ranks last.
 """
 
 from collections.abc import Iterator, Mapping
@@ -30,6 +31,7 @@ _NODE_PROBLEMS: Final[Mapping[Cause, str]] = {
     Cause.OUTSIDE_PODS: "work outside pods fills this node",
 }
 _EXPLANATION: Final = "if two nodes are otherwise equal, the one with an open finding ranks lower"
+_KILL_EXPLANATION: Final = "a node ranks last if the pod would meet the other side of an open kill or eviction there"
 
 
 def score_open_findings(request: Request, view: View, policy: Policy) -> Advice:
@@ -50,13 +52,21 @@ def score_open_findings(request: Request, view: View, policy: Policy) -> Advice:
 def _advise(workload: str, view: View) -> Advice:
     grades = np.ones(len(view.nodes))
     worst: dict[int, OpenFinding] = {}
+    repeats_kill = np.zeros(len(view.nodes))
     for name, finding in view.snapshot.findings.locate(workload):
         node = view.nodes.index.get(name)
-        if node is not None and _GRADES[finding.severity] < grades[node]:
+        if node is None:
+            continue
+        is_own = bool(workload) and workload in (finding.victim, finding.aggressor)
+        if is_own and finding.kills_pods and finding.severity is not Severity.INFO:
+            repeats_kill[node] = 1.0
+        if _GRADES[finding.severity] < grades[node]:
             grades[node] = _GRADES[finding.severity]
             worst[node] = finding
     if not worst:
         return empty_advice(NAME)
+    if repeats_kill.all():  # No node is better than another.
+        repeats_kill[:] = 0.0
 
     def describe_nodes(nodes: Indices) -> Iterator[NodeMetric]:
         notes = [_describe(worst[node], workload) if node in worst else "" for node in nodes.tolist()]
@@ -64,10 +74,13 @@ def _advise(workload: str, view: View) -> Advice:
         yield NodeMetric(lambda _: "open finding", values, notes)
 
     def explain(nodes: Indices, _: object) -> Iterator[Reason]:
-        if not worst.keys().isdisjoint(nodes.tolist()):
+        if repeats_kill[nodes].any():
+            yield Reason(NAME, _KILL_EXPLANATION)
+        elif not worst.keys().isdisjoint(nodes.tolist()):
             yield Reason(NAME, _EXPLANATION)
 
-    return Advice(NAME, scores=grades_to_scores("findings", grades), node_metrics=describe_nodes, comparisons=explain)
+    scores = grades_to_scores("findings", grades) - grades_to_scores("interference", repeats_kill)
+    return Advice(NAME, scores=scores, node_metrics=describe_nodes, comparisons=explain)
 
 
 def _describe(finding: OpenFinding, workload: str) -> str:

@@ -65,6 +65,12 @@ def test_a_node_with_an_open_finding_loses_the_tie(
     assert result.patch == ()
 
 
+@pytest.mark.parametrize(("workload", "other"), [(SESSIONS, IMPORTER), (IMPORTER, SESSIONS)])
+def test_no_saving_of_time_makes_up_for_a_kill(workload: str, other: str) -> None:
+    safe, deadly = advise(workload, kill(), {other: "A"}).nodes
+    assert safe.score - deadly.score >= 100  # The added time gives a node between 0 and 100.
+
+
 @pytest.mark.parametrize(
     ("workload", "finding", "nodes"),
     [
