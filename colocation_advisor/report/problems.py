@@ -72,7 +72,9 @@ def outline_problems(
         sentences = (describe(problem, members, names) for describe in (describe_callers, describe_consequences))
         consequence = " ".join(filter(None, sentences))
         origin = by_id.get(worst.linked_id, worst) if isinstance(worst, Dependency) else worst
-        remedy = _describe_remedy(origin, step, has_planned_problem=worst.problem_id in planned)
+        # The answer about one workload lacks the steps that help only the culprit's other victims.
+        is_planned = worst.problem_id in planned or bool(findings.breakdown and origin.subject.aggressor)
+        remedy = _describe_remedy(origin, step, has_planned_problem=is_planned)
         if problem.is_background and origin.needs_action:
             remedy = Item("Fix", "None is needed for so little harm.")
         if isinstance(origin, Dependency) and problem.is_background and not origin.linked_id:
