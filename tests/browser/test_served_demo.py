@@ -50,8 +50,8 @@ pytestmark = [needs_chromium, needs_prometheus, pytest.mark.slow]
 CLUSTERS = ["after-fix", "before-fix", "calls", "functions", "services"]
 DOCUMENTS = {name.removesuffix(".json"): json.loads(text) for name, text in documents().items()}
 
-#: The demo runs no schedule, and its recording has no pressure, and no disk series for that column of the profiles.
-ALWAYS_EMPTY = {"Resource profiles", "Scheduled jobs", "Who makes whom wait"}
+#: The demo runs no schedule.
+ALWAYS_EMPTY = {"Scheduled jobs"}
 #: The pods that the demo sends through the webhook never run.
 EMPTY_WITHOUT_OUTCOMES = {
     "Estimated harm avoided",
@@ -199,25 +199,19 @@ def figures(demo: Demo, request: pytest.FixtureRequest) -> FigureCollector:
     return collector
 
 
-def test_no_output_filter_or_range_changes_a_figure(figures: FigureCollector) -> None:
+def test_all_outputs_give_a_problem_the_same_figures(figures: FigureCollector) -> None:
     assert len({each.output for each in figures.readings if each.subject.startswith("slowed latency")}) > 10
-    assert figures.faults + list_disagreements(figures.readings, within_fields=True) == []
-
-
-@pytest.mark.xfail(reason="the headline, the harm, the story and the proof measure the latency separately")
-def test_all_parts_of_a_report_give_one_figure(figures: FigureCollector) -> None:
-    lines = list_disagreements(figures.readings)
+    lines = figures.faults + list_disagreements(figures.readings)
     assert not lines, "\n".join(lines)
 
 
 def test_an_alert_gives_the_size_of_the_headline(demo: Demo) -> None:
-    report = httpx.get(f"{demo.url}/v1/findings?cluster=services", timeout=60).json()
+    report = httpx.get(f"{demo.url}/v1/findings?cluster=before-fix", timeout=60).json()
     families = text_string_to_metric_families(httpx.get(f"{demo.url}/metrics", timeout=60).text)
     alerts = [each.labels for family in families if family.name == "colocation_alert" for each in family.samples]
-    sizes = [each["summary"].partition(": ")[2] for each in alerts if each["cluster"] == "services"]
-    assert sizes
-    for size in sizes:
-        assert " → " in size and any(size in problem["title"] for problem in report["problems"])
+    [alert] = [each for each in alerts if (each["cluster"], each["kind"]) == ("before-fix", "compute")]
+    size = alert["summary"].partition(": ")[2]
+    assert " → " in size and any(size in problem["title"] for problem in report["problems"])
 
 
 def test_the_proof_agrees_with_the_incident_and_with_the_clients(demo: Demo) -> None:
@@ -572,7 +566,7 @@ def test_grafana_shows_every_panel_with_units_and_words(
     find_empty(scraped, ALWAYS_EMPTY)
     shown = grafana.show(scraped.url, demo.url, "trial_cluster=functions", "trial_namespace=tried")
     assert shown.keys() == {panel["title"] for document in DOCUMENTS.values() for panel in panels(document)}
-    assert {title for title, panel in shown.items() if not panel.lines} == {"Scheduled jobs", "Who makes whom wait"}
+    assert {title for title, panel in shown.items() if not panel.lines} == ALWAYS_EMPTY
     for title, panel in shown.items():
         assert not re.search("without a unit|not sorted|cluster is column", panel.remarks), title
     assert shown["Who slows whom"].lines[0].startswith("cluster | victim | culprit | lost in the last day")

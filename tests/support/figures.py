@@ -19,7 +19,6 @@ from colocation_advisor.report.selection import build_selection
 from colocation_advisor.report.wording import format_cost
 from diagnosis.team_access.namespaces import Namespace, identify_for_victim, map_function_teams
 from featurestore.records.findings import Finding, Findings
-from featurestore.records.verdicts import Signal
 from featurestore.registry.snapshot_file import load_snapshot
 from pipeline.formats import format_duration, format_duration_change
 
@@ -27,11 +26,12 @@ from pipeline.formats import format_duration, format_duration_change
 RANGES = ("6h", "7d")
 #: "9.8 → 24 ms", unless it is a fact about CPU time, waiting or single replicas.
 _ARROW = re.compile(r"(?<!request )(?<!slow \()(?<![\d.,])[\d.,]+(?: [µm]?s)? → [\d.,]+ [µm]?s\b(?! per)")
+_BEFORE_FIX = re.compile(r"took ([\d.,]+ [µm]?s) before the change")
 _DELAY_CELL = re.compile(r'name=(\w{16})"[^>]*>[^<]*</a></td><td[^>]*"Total delay"><span>([^<]+)')
 
 
 class Reading(NamedTuple):
-    """A figure's value in an output. Its `field` is the part of the report that holds it, such as a proof."""
+    """A figure's value in an output. Its `field` is the part of the report that holds it, such as a receipt."""
 
     subject: str
     field: str
@@ -39,13 +39,12 @@ class Reading(NamedTuple):
     value: str
 
 
-def list_disagreements(readings: Iterable[Reading], *, within_fields: bool = False) -> list[str]:
-    """Return a line for each figure with several values. `within_fields` compares a field only with itself."""
-    figures = defaultdict[tuple[str, str], dict[str, str]](dict)
+def list_disagreements(readings: Iterable[Reading]) -> list[str]:
+    """Return a line for each figure with several values."""
+    figures = defaultdict[str, dict[str, str]](dict)
     for each in readings:
-        key = each.subject, each.field if within_fields else ""
-        figures[key].setdefault(each.value, f"{each.value} in {each.field} of {each.output}")
-    return [f"{key[0]}: {'; '.join(values.values())}" for key, values in figures.items() if len(values) > 1]
+        figures[each.subject].setdefault(each.value, f"{each.value} in {each.field} of {each.output}")
+    return [f"{subject}: {'; '.join(values.values())}" for subject, values in figures.items() if len(values) > 1]
 
 
 class FigureCollector:
@@ -171,7 +170,7 @@ class FigureCollector:
         self._record(listed, figures, f"the headline {name}{part}", output)
 
     def _record_report(self, report: Findings, output: str) -> None:
-        """Record the JSON's figures. A part of a problem, such as one of many incidents, has its own slowed mean."""
+        """Record the JSON's figures. A part of a problem, such as one of many incidents, has its own latencies."""
         part = " in the answer about a workload" if report.breakdown else ""
         counts = Counter((each.problem_id, each.victim) for each in self._listed.all_causes)
         for finding in report.all_causes:
@@ -188,13 +187,11 @@ class FigureCollector:
                 is_only = is_whole and len(finding.incidents) == len(incident.culprits) == 1
                 for victim in incident.victims:
                     if victim.workload == finding.victim and victim.latency_s:
-                        usual_s, slowed_s = victim.latency_s
-                        figures = _format_latencies(usual_s, slowed_s if is_only else None)
-                        self._record(listed, figures, f"the story {incident.id[:4]}", output)
-            relief = finding.proof.find_relief(finding.victim) if finding.proof else None
-            if relief and relief.before.signal is Signal.LATENCY and finding.is_solved:
-                figures = _format_latencies(relief.before.usual, relief.before.value if is_whole else None)
-                self._record(listed, figures, f"the proof {listed.id[:4]}", output)
+                        own = "" if is_only else f" in the incident {incident.id[:4]}"
+                        figures = {name + own: text for name, text in _format_latencies(*victim.latency_s).items()}
+                        self._record(listed, figures, "the story", output)
+            if is_whole and finding.receipt and (before := _BEFORE_FIX.search(finding.receipt.description)):
+                self._record(listed, {"slowed latency": before[1]}, f"the receipt{part}", output)
 
     def _check_text(
         self, text: str, report: Findings, findings: list[Finding], source: str, titles: list[str] | None = None
