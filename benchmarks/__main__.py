@@ -35,6 +35,8 @@ BENCHMARKS = {
     "binding": "placement.binding",
     "remedies": "remedies.real_nodes",
     "gain": "gain.score",
+    "gain_real_scheduler": "gain.real_scheduler",
+    "placement_on_nodes": "placement.real_nodes",
     "alerts": "alerts",
     "batch_pool": "remedies.batch_pool",
     "incident_remedies": "remedies.incidents",

@@ -205,7 +205,7 @@ def test_invalid_mode_is_counted_and_recorded(client: httpx.Client, tmp_path: Pa
     [row] = client.get("/v1/decisions").json()["items"]
     reasons = client.get(f"/v1/decisions/{row['decision']}").json()["document"]["reasons"]
     [sentence] = [item["sentence"] for item in reasons if item["rule"] == "unknown_value"]
-    assert "unknown mode 'requrie' is ignored; use one of observe, prefer, require" in sentence
+    assert "unknown mode 'requrie' is ignored; use one of observe, declared, prefer, require" in sentence
 
 
 @pytest.mark.slow
