@@ -105,7 +105,7 @@ def test_parameters_have_types_ranges_and_enum_values(document: Any) -> None:
         ("/v1/interference", "status"): ["observed", "predicted", "unknown", "shared_cause", "related"],
         ("/v1/interference", "format"): ["json", "csv"],
         ("/v1/functions", "dominant"): ["cpu", "memory", "network", "disk", "mixed", "none"],
-        ("/v1/decisions", "mode"): ["observe", "prefer", "require"],
+        ("/v1/decisions", "mode"): ["observe", "declared", "prefer", "require"],
     }.items():
         assert schemas[location] == {"type": "string", "enum": choices}
 

@@ -67,7 +67,10 @@ def test_cluster_and_mode_in_query(client: httpx.Client) -> None:
 
 @pytest.mark.parametrize(
     ("query", "message"),
-    [("mode=shout", "mode: 'shout' is not one of observe, prefer, require"), ("pod=x", "pod: unknown parameter")],
+    [
+        ("mode=shout", "mode: 'shout' is not one of observe, declared, prefer, require"),
+        ("pod=x", "pod: unknown parameter"),
+    ],
 )
 def test_invalid_parameter_is_400(client: httpx.Client, query: str, message: str) -> None:
     response = client.post(f"/v1/recommendations?{query}", content=YAML_POD)
@@ -97,7 +100,7 @@ def test_yaml_timestamps_stay_strings(client: httpx.Client) -> None:
         (b"kind: Pod\nspec: {containers: []}\nspec: {}\n", "duplicate key 'spec'"),
         (b'{"pod": {"kind": "' + b"x" * 9000 + b'", "spec": {}}}', f"only {'x' * 60}"),
         (b'{"pod": 1}', "pod"),
-        (b'{"pod": {}, "mode": "shout"}', "mode: 'shout' is not one of observe, prefer, require"),
+        (b'{"pod": {}, "mode": "shout"}', "mode: 'shout' is not one of observe, declared, prefer, require"),
         (b'{"pod": {"spec": {}}, "Mode": "require"}', "body: unknown field 'Mode'; valid fields: pod, cluster, mode"),
         (
             b'{"pod": {"spec": {}}, "clusters": "c"}',

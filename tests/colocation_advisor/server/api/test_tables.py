@@ -147,7 +147,7 @@ def test_invalid_parameter_is_400(client: httpx.Client, path: str, query: str, p
         (
 "interference?status=seen", "status: 'seen' is not one of observed, predicted, unknown, shared_cause, related",),
         ("functions?dominant=gpu", "dominant: 'gpu' is not one of cpu, memory, network, disk, mixed, none"),
-        ("decisions?mode=shout", "mode: 'shout' is not one of observe, prefer, require"),
+        ("decisions?mode=shout", "mode: 'shout' is not one of observe, declared, prefer, require"),
         ("decisions?outcome=", "outcome: '' is not one of patched, unchanged, skipped"),
         ("regions?state=ASLEEP", "state: 'ASLEEP' is not one of STARTED, PROCESSING, UNHEALTHY, DRAINING, RESETTING, "
          "MAXIMUM_RESET_ATTEMPTS_REACHED, CHECKPOINT_PENDING"),
