@@ -12,7 +12,7 @@ plugins:
   - mkdocstrings:
       handlers:
         python:
-          options: {show_root_heading: true, show_source: false, preload_modules: [pipeline, featurestore, diagnosis, rules, jobs]}
+          options: {show_root_heading: true, show_source: false, preload_modules: [pipeline, featurestore, interference, diagnosis, rules, remedies, jobs]}
 markdown_extensions:
   - toc: {permalink: true}
   - pymdownx.superfences:

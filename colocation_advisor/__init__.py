@@ -16,10 +16,10 @@ if TYPE_CHECKING:
     from colocation_advisor._feature_store import FeatureStore
     from colocation_advisor._recommend import recommend
     from colocation_advisor._result import Result
-    from featurestore.profiles.interference_classifier import InterferenceClassifier
     from featurestore.records.causes import Cause
     from featurestore.records.finding_parts import Action, Change
     from featurestore.records.verdicts import Reason, Verdict
+    from interference.profiles.interference_classifier import InterferenceClassifier
     from pipeline.errors import BadInput, ColocationError, SourceError
     from rules.recommend import Recommendation
 
@@ -53,7 +53,7 @@ _MODULE_BY_NAME = {
     "ColocationError": "pipeline.errors",
     "FeatureStore": "colocation_advisor._feature_store",
     "FunctionInterferenceModel": "colocation_advisor._estimators",
-    "InterferenceClassifier": "featurestore.profiles.interference_classifier",
+    "InterferenceClassifier": "interference.profiles.interference_classifier",
     "NoisyNeighbourModel": "colocation_advisor._estimators",
     "Reason": "featurestore.records.verdicts",
     "Recommendation": "rules.recommend",

@@ -15,8 +15,8 @@ from colocation_advisor._result import select_pairs
 from colocation_advisor._training import train_model
 from featurestore.arrow_conversion import to_frame
 from featurestore.schemas import FACTORS
-from featurestore.windows.analysis import analyze_windows
-from featurestore.windows.types import WindowOptions
+from interference.windows.analysis import analyze_windows
+from interference.windows.types import WindowOptions
 from jobs.config import LearnSettings
 from pipeline.errors import BadInput
 from pipeline.importers.frames import convert_activations, convert_windows

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from colocation_advisor.manifest_evaluation import load_cluster, recommend_release
-from featurestore.registry.snapshot_builder import load_or_upgrade_snapshot
 from featurestore.store.database import Store
+from interference.registry.snapshot_builder import load_or_upgrade_snapshot
 from jobs.config import load_settings
 from jobs.config.client_factories import ServedCluster
 from jobs.config.cluster_names import configured_clusters, require_known_cluster

@@ -6,7 +6,7 @@ from pathlib import Path
 
 def _check_packages() -> None:
     installation = Path(__file__).parent.parent
-    for package in ("pipeline", "featurestore", "diagnosis", "rules", "jobs"):
+    for package in ("pipeline", "featurestore", "interference", "diagnosis", "rules", "remedies", "jobs"):
         spec = find_spec(package)  # This does not run the file.
         if spec is None or spec.origin is None:
             continue

@@ -11,12 +11,12 @@ from typing import Any, Final
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from featurestore.registry.snapshot_builder import build_snapshot
 from featurestore.snapshot import Snapshot
 from featurestore.store.database import Store
 from featurestore.store.ingest import IMPORT_SOURCE, ingest
-from featurestore.training.engines.local import LocalEngine
-from featurestore.training.trainer import Trainer
+from interference.registry.snapshot_builder import build_snapshot
+from interference.training.engines.local import LocalEngine
+from interference.training.trainer import Trainer
 from jobs.config import Settings
 from jobs.history.incident_search import search_import
 from jobs.history.learn import training_config

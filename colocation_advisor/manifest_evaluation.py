@@ -24,10 +24,10 @@ from pipeline.collectors.cluster_state import read_release_state
 from pipeline.errors import BadInput, ColocationError
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import KubeContext
+from remedies.outlook.cluster import refresh_snapshot
+from remedies.outlook.release import Release, check_release
+from remedies.outlook.turn import Member
 from rules.hpa.plugin import build_index
-from rules.outlook.cluster import refresh_snapshot
-from rules.outlook.release import Release, check_release
-from rules.outlook.turn import Member
 from rules.recommend import Evaluation, Recommendation
 from rules.view.policy_settings import Mode, Policy
 

@@ -30,8 +30,10 @@ COPY pyproject.toml README.md ./
 COPY pipeline pipeline
 COPY colocation_advisor colocation_advisor
 COPY featurestore featurestore
+COPY interference interference
 COPY diagnosis diagnosis
 COPY rules rules
+COPY remedies remedies
 COPY jobs jobs
 COPY deploy/chart deploy/chart
 COPY dashboards dashboards

@@ -1,1 +1,4 @@
-"""The diagnosis: it turns the stored measurements and estimates into findings, proofs and problems."""
+"""Explain harm: incidents, how much a victim felt, where the time went, and which cause is to blame.
+
+The results are findings, the proofs of their fixes, and the problems that users see. Nothing here advises a change.
+"""

@@ -18,7 +18,7 @@ _STRING = pa.string()
 _NUMBER = pa.float64()
 _FLAG = pa.bool_()
 
-#: Ways to find the node of an activation. `featurestore.functions.attribution.matching` defines each method.
+#: Ways to find the node of an activation. `interference.functions.attribution.matching` defines each method.
 ATTRIBUTION_METHODS = ("exact", "node", "inferred", "ambiguous", "none", "given", "logged")
 EXACT, NODE, INFERRED, AMBIGUOUS, NONE, GIVEN, LOGGED = range(7)
 #: The methods whose node is certain.

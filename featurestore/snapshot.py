@@ -1,6 +1,6 @@
 """The immutable snapshot from which recommendations are made: Arrow tables and their metadata.
 
-This module does no input or output. `featurestore.registry.snapshot_file` reads and writes the file.
+This module does no input or output. `interference.registry.snapshot_file` reads and writes the file.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

@@ -18,8 +18,8 @@ from pipeline.errors import BadInput
 from pipeline.file_io import read_stdin, read_text
 from pipeline.objects.quantity import parse_amount
 from pipeline.objects.yaml_loader import parse_documents
+from remedies.model.patches import read_mapping
 from rules.framework.advice import Json
-from rules.remedies.model.patches import read_mapping
 
 _SUFFIXES: Final = (".json", ".yaml", ".yml")
 #: Another kind in these API groups is a misspelled workload, which must not pass unchecked.

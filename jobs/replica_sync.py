@@ -17,10 +17,10 @@ import httpx
 import msgspec
 import structlog
 
-from featurestore.registry import snapshot_file
 from featurestore.store import control_store, decision_spool
 from featurestore.store.control_store import ControlStore
 from featurestore.store.decision_spool import ReceiveResult
+from interference.registry import snapshot_file
 from jobs.config import ReplicaSettings, StoreSettings
 from jobs.runtime import digest_headers
 from jobs.runtime.digest_headers import REPLICATION_PREFIX

@@ -1,4 +1,4 @@
-"""Data collection: clients for the data sources, object parsers, collectors and file importers.
+"""Collect: the clients of the data sources, the parsers of their objects, the collectors, and the importers of files.
 
-This is the lowest layer. It does not import `featurestore`, `rules` or `jobs`.
+Nothing here stores or judges data. This is the lowest package, and it imports none of the others.
 """

@@ -164,7 +164,7 @@ def _copy_new_stores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]
 def _fail_on_bugs_in_the_plan() -> Iterator[None]:
     """The product only logs them, so that the rest of the plan is still made."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("rules.remedies.model.errors.report_bug", lambda error: pytest.fail(repr(error)))
+        patch.setattr("remedies.model.errors.report_bug", lambda error: pytest.fail(repr(error)))
         yield
 
 

@@ -6,7 +6,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from benchmarks.accuracy.scoring import read_accusations
-from featurestore.incidents.steps import find_runs
+from diagnosis.incidents.steps import find_runs
 from pipeline.counted_resources import CONNTRACK
 from pipeline.node_timeline import OPERATION_BYTES, NodeTimeline, ReportedStatus
 from pipeline.node_timeline import PodSeries as P

@@ -16,7 +16,7 @@ from benchmarks.accuracy.inputs import RECORDINGS, drop_kind, read_recording, re
 from benchmarks.accuracy.messy_week import generate_nodes
 from benchmarks.accuracy.one_job import is_job_blamed
 from benchmarks.accuracy.scoring import SEEDS, Best, Score, ScorecardRow, Scores, read_accusations
-from featurestore.incidents.procedure import find_incidents
+from diagnosis.incidents.procedure import find_incidents
 from pipeline.collectors.windows.counters import Grid
 from pipeline.node_timeline import PodSeries
 from tests.support.incident_nodes import PRESSURES, START, drop_period, drop_series, export_series, format_samples

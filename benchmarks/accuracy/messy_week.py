@@ -5,8 +5,8 @@ from typing import Final
 
 import numpy as np
 
+from diagnosis.incidents.steps import find_runs
 from featurestore.array_types import Floats
-from featurestore.incidents.steps import find_runs
 from pipeline.node_timeline import NodeTimeline, ReportedStatus
 from pipeline.node_timeline import PodSeries as P
 from tests.support.incident_nodes import GIB, SketchedNode, SketchedPod, draw_bursts

@@ -18,14 +18,14 @@ from featurestore.records.finding_parts import Action, ActionKind
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import RETENTION
 from featurestore.snapshot import Snapshot
-from jobs.history.assessment import AssessmentOptions, assess
+from jobs.assessment import AssessmentOptions, assess
 from pipeline.importers.frames import convert_windows
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import Batch, KubeContext, Taint
+from remedies.options.batch_pool import TAINT
+from remedies.options.dedicate_nodes import build_placement
 from rules.affinity.node_terms import HOSTNAME
 from rules.affinity.pod_terms import split_weight
-from rules.remedies.options.batch_pool import TAINT
-from rules.remedies.options.dedicate_nodes import build_placement
 from tests.support import plan_clusters
 
 PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"

@@ -17,7 +17,7 @@ from benchmarks.accuracy.incident_truth import read_events
 from benchmarks.accuracy.inputs import RECORDINGS, read_series
 from benchmarks.histories.cluster import STEP_S
 from benchmarks.histories.generator import draw_history, play_history
-from featurestore.incidents.procedure import find_incidents
+from diagnosis.incidents.procedure import find_incidents
 from pipeline.collectors.windows.counters import Grid
 from pipeline.collectors.windows.provenance import MONITORING_NAMESPACES
 from pipeline.collectors.windows.survey import CPU, MEMORY

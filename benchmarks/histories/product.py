@@ -18,9 +18,9 @@ from colocation_advisor.scanner.connection import ClusterView
 from colocation_advisor.server.metrics.findings import finding_metrics
 from diagnosis.problems.published import read_plan
 from featurestore.records.incidents import Incident
-from featurestore.registry.snapshot_builder import publish_snapshot
-from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
+from interference.registry.snapshot_builder import publish_snapshot
+from interference.registry.snapshot_file import load_snapshot
 from jobs.config import load_settings
 from jobs.history import collect
 from jobs.history.findings_update import update_findings

@@ -15,8 +15,8 @@ from benchmarks.interference.methods import name_functions, train_model
 from benchmarks.reporting import Figure
 from benchmarks.simulation import cluster
 from featurestore.arrow_conversion import to_frame
-from featurestore.profiles.interference_profiles import build_interference_profiles
 from featurestore.schemas import WINDOW_PAIRS
+from interference.profiles.interference_profiles import build_interference_profiles
 
 SEEDS = tuple(range(780_001, 780_006))
 _SETTING = cluster.ScenarioConfig(functions=300, activations=60_000, zipf=1.2, hosts=0, policy=cluster.RANDOM)

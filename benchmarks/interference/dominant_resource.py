@@ -10,7 +10,7 @@ from sklearn.metrics import f1_score
 from benchmarks.interference.metrics import Floats
 from benchmarks.reporting import Figure
 from benchmarks.simulation import cluster
-from featurestore.profiles import function_profiles
+from interference.profiles import function_profiles
 
 _CLASSES = np.array([*function_profiles.RESOURCES, "mixed"])
 #: The "informed" method samples this many functions from the simulator, and tries these weights for "mixed".

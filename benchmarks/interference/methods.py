@@ -20,10 +20,10 @@ from benchmarks.simulation import cluster
 from benchmarks.simulation.design_matrices import build_designs, naive_ratio
 from benchmarks.training.activations import END, fit_period, to_activation_table
 from featurestore.arrow_conversion import to_codes, to_floats, to_frame
-from featurestore.profiles.function_profiles import AMOUNTS
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.training.engines.base import TrainingOptions, TrainingResult
+from interference.profiles.function_profiles import AMOUNTS
+from interference.training.engines.base import TrainingOptions, TrainingResult
 from pipeline.records import Batch, Period
 from pipeline.schemas import PROFILES
 

@@ -20,9 +20,9 @@ from benchmarks.training.activations import END, to_activation_table
 from featurestore.array_types import Floats
 from featurestore.arrow_conversion import to_codes, to_floats
 from featurestore.records.verdicts import Verdict
-from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
+from interference.registry.snapshot_file import load_snapshot
 from jobs.config import LearnSettings, Settings, StoreSettings
 from jobs.history.learn import run_training
 from pipeline.records import Batch

@@ -36,8 +36,8 @@ from benchmarks.reporting import Figure
 from benchmarks.serving.scenario import CLUSTER, build_table, function_name, write_config
 from featurestore.array_types import Floats, Ints
 from featurestore.records.verdicts import Verdict
-from featurestore.registry.snapshot_file import write_snapshot
 from featurestore.snapshot import Snapshot, empty_snapshot
+from interference.registry.snapshot_file import write_snapshot
 from jobs.certificates.issue import issue_ca, issue_server_certificate
 from rules.view.policy_settings import Policy
 

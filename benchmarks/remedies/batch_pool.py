@@ -26,9 +26,9 @@ from benchmarks.reporting import Figure
 from colocation_advisor.scanner.connection import read_cluster
 from colocation_advisor.scanner.options import ScanOptions
 from featurestore.records.findings import Findings
-from rules.remedies.model.cluster import Cluster
-from rules.remedies.options import batch_pool
-from rules.remedies.plan import build_state
+from remedies.model.cluster import Cluster
+from remedies.options import batch_pool
+from remedies.plan import build_state
 from tools.service_recorder import pods
 from tools.service_recorder.kubectl import kubectl, list_objects
 from tools.service_recorder.scenario import Interval

@@ -16,13 +16,13 @@ from benchmarks.simulation.services import Scenario, simulate_services
 from colocation_advisor.scanner.connection import ClusterView
 from diagnosis.findings.ranking import Evidence, build_findings
 from featurestore.arrow_conversion import to_frame
-from featurestore.loss.attribution import list_causes
-from featurestore.loss.windows import measure_windows
 from featurestore.records.finding_parts import FindingState
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import DAY, HOUR
-from featurestore.windows.analysis import fit_slice, pool_slices
-from jobs.history.assessment import AssessmentOptions, complete_findings
+from interference.loss.attribution import list_causes
+from interference.loss.windows import measure_windows
+from interference.windows.analysis import fit_slice, pool_slices
+from jobs.assessment import AssessmentOptions, complete_findings
 from pipeline.records import Period
 
 CLUSTERS: Final = 15

@@ -18,15 +18,15 @@ from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.cluster_state import read_cluster_state
 from pipeline.collectors.workloads import read_objects
 from pipeline.records import KubeContext
+from remedies import edits
+from remedies.drafts import Draft
+from remedies.model.cluster import Cluster as PlannedCluster
+from remedies.model.scores import PREFERRED
+from remedies.plan import build_state
+from remedies.state import Blocked
 from rules.affinity.node_terms import HOSTNAME
 from rules.affinity.pod_terms import MAX_TOTAL_WEIGHT, split_weight
 from rules.affinity.replica_spreading import ZONE
-from rules.remedies import edits
-from rules.remedies.drafts import Draft
-from rules.remedies.model.cluster import Cluster as PlannedCluster
-from rules.remedies.model.scores import PREFERRED
-from rules.remedies.plan import build_state
-from rules.remedies.state import Blocked
 
 CLUSTERS, _BATCH, _SEED = 200, 25, 2_000
 _PODS, _DEPLOYMENTS = "/api/v1/namespaces/default/pods", "/apis/apps/v1/namespaces/default/deployments"

@@ -12,8 +12,8 @@ import numpy as np
 import pyarrow as pa
 
 from featurestore.records.verdicts import Reason, Verdict
-from featurestore.registry import snapshot_file
 from featurestore.snapshot import TABLES, Snapshot, empty_snapshot
+from interference.registry import snapshot_file
 
 CLUSTER = "bench"
 #: The UID in review templates. The client replaces it in every request.

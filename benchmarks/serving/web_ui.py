@@ -21,9 +21,9 @@ from benchmarks.serving.client import Client, Workload, unpatched_figure
 from benchmarks.serving.webhook import start_server
 from colocation_advisor.server.auth import NAMESPACE_PAGES
 from diagnosis.problems.published import encode_plan, rank_model
-from featurestore.registry.snapshot_file import write_snapshot
 from featurestore.snapshot import Snapshot
 from featurestore.store.database import Store
+from interference.registry.snapshot_file import write_snapshot
 from tests.support import kube_server
 
 MAX_PAGE_KB = 1000

@@ -8,11 +8,11 @@ from threadpoolctl import threadpool_limits
 
 from benchmarks.simulation.cluster import Records
 from featurestore.features.exposure import sweep_exposure
-from featurestore.functions.features.concurrency import (
+from interference.functions.features.concurrency import (
     ClusterActivity,
 )
-from featurestore.functions.regression.victim_fit import fit_victim
-from featurestore.functions.types import EstimatorOptions, VictimDesign, VictimFit
+from interference.functions.regression.victim_fit import fit_victim
+from interference.functions.types import EstimatorOptions, VictimDesign, VictimFit
 
 Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]

@@ -6,15 +6,15 @@ from typing import Any
 
 import numpy as np
 
-from featurestore.functions.estimator import InterferenceModel
-from featurestore.functions.pairs.classify import PairTable
-from featurestore.functions.types import (
+from featurestore.records.verdicts import Reason
+from interference.functions.estimator import InterferenceModel
+from interference.functions.pairs.classify import PairTable
+from interference.functions.types import (
     EstimatorOptions,
     SparseFit,
     VictimFit,
     to_sparse_fit,
 )
-from featurestore.records.verdicts import Reason
 
 
 def estimate_pairs(fits: Sequence[VictimFit | SparseFit], options: EstimatorOptions | None = None) -> PairTable:

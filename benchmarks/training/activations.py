@@ -10,10 +10,10 @@ from featurestore.microseconds import to_micros
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.store.database import Store
 from featurestore.store.training_data import read_period
-from featurestore.training.engines.base import TrainingData, TrainingOptions, TrainingResult
-from featurestore.training.engines.slice_fit import fit_slice
-from featurestore.training.engines.slice_pooling import build_model
-from featurestore.training.function_training import read_declarations
+from interference.training.engines.base import TrainingData, TrainingOptions, TrainingResult
+from interference.training.engines.slice_fit import fit_slice
+from interference.training.engines.slice_pooling import build_model
+from interference.training.function_training import read_declarations
 from pipeline.records import Period
 from pipeline.schemas import TABLES
 

@@ -36,12 +36,12 @@ _COLLECTION_STAGES = {
     "findings and plan": "jobs.history.findings_update.update_findings",
 }
 _TRAINING_STAGES = {
-    "panel": "featurestore.training.window_slices.build_panel",
-    "fits": "featurestore.windows.analysis.fit_cluster",
-    "summary of the slice": "featurestore.windows.analysis.summarize_slice",
-    "pooling": "featurestore.training.window_training.pool_slices",
-    "profiles": "featurestore.training.window_training._build_profiles",
-    "hourly loss": "featurestore.training.trainer.update_loss",
+    "panel": "interference.training.window_slices.build_panel",
+    "fits": "interference.windows.analysis.fit_cluster",
+    "summary of the slice": "interference.windows.analysis.summarize_slice",
+    "pooling": "interference.training.window_training.pool_slices",
+    "profiles": "interference.training.window_training._build_profiles",
+    "hourly loss": "interference.training.trainer.update_loss",
     "findings and plan": "jobs.history.findings_update.update_findings",
     "snapshot": "jobs.history.findings_update.publish_snapshot",
 }

@@ -31,9 +31,9 @@ from benchmarks.training.full_fit import (
     train_locally,
 )
 from benchmarks.training.long_history import compare_memory
-from featurestore.registry import models
 from featurestore.store.database import Store
-from featurestore.training.spark.driver import SparkEngine
+from interference.registry import models
+from interference.training.spark.driver import SparkEngine
 from jobs.history import learn
 from pipeline.heap import limit_heap_growth
 

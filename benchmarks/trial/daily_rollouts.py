@@ -11,8 +11,8 @@ import numpy as np
 
 from benchmarks.reporting import Figure
 from featurestore.array_types import Floats
-from featurestore.trial.confidence_sequence import POD_TUNING, ArmDifference, compare_arms
-from featurestore.trial.scores import LatencySeries, score_pods
+from interference.trial.confidence_sequence import POD_TUNING, ArmDifference, compare_arms
+from interference.trial.scores import LatencySeries, score_pods
 
 _RUNS: Final = 250
 _DAYS: Final = 180

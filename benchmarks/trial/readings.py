@@ -22,11 +22,11 @@ from featurestore.array_types import Floats, Ints, Mask
 from featurestore.arrow_conversion import TIME
 from featurestore.records.trials import ENROLMENT_LABEL, Trial, TrialResult
 from featurestore.store.database import Store
-from featurestore.trial.analysis import analyze_trial
-from featurestore.trial.confidence_sequence import PERIOD_TUNING, POD_TUNING, ArmDifference, compare_arms
-from featurestore.trial.event_excess import compute_log_evidence
-from featurestore.trial.scores import LatencySeries, list_reference_lags, score_period, score_pods
-from featurestore.trial.verdict import FALSE_PENDING_RATE
+from interference.trial.analysis import analyze_trial
+from interference.trial.confidence_sequence import PERIOD_TUNING, POD_TUNING, ArmDifference, compare_arms
+from interference.trial.event_excess import compute_log_evidence
+from interference.trial.scores import LatencySeries, list_reference_lags, score_period, score_pods
+from interference.trial.verdict import FALSE_PENDING_RATE
 
 _ORIGIN: Final = datetime(2026, 1, 5, tzinfo=UTC)
 _WINDOW: Final = timedelta(seconds=WINDOW_S)

@@ -77,15 +77,15 @@ def read_settings(context: typer.Context) -> "Settings":
 
 def read_snapshot(settings: "Settings") -> "Snapshot":
     """Load the published snapshot. If there is none, print a warning and return an empty snapshot."""
-    from featurestore.registry.snapshot_file import OutdatedSnapshot, load_snapshot
     from featurestore.snapshot import empty_snapshot
+    from interference.registry.snapshot_file import OutdatedSnapshot, load_snapshot
 
     if settings.store.snapshot.exists():
         with suppress(OutdatedSnapshot, CorruptFileError):
             return load_snapshot(settings.store.snapshot)
 
-        from featurestore.registry.snapshot_builder import load_or_upgrade_snapshot, publish_snapshot
         from featurestore.store.database import Store
+        from interference.registry.snapshot_builder import load_or_upgrade_snapshot, publish_snapshot
 
         store = Store(settings.store.path, settings.store.deadline)
         try:

@@ -35,7 +35,7 @@ from pipeline.heap import limit_heap_growth
 if TYPE_CHECKING:
     from colocation_advisor.scanner.options import ScanOptions
     from featurestore.store.database import Store
-    from featurestore.training.report import TrainingReport
+    from interference.training.report import TrainingReport
     from jobs.config import Settings
 
 

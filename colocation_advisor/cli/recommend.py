@@ -191,8 +191,8 @@ def _print_kustomize(
     from colocation_advisor.report.recommendation import explain_patch
     from colocation_advisor.report.wording import build_shortener
     from jobs.runtime.json_conversion import escape_unprintable
+    from remedies.model.patches import apply_patch
     from rules.gitops import build_manifest_patch
-    from rules.remedies.model.patches import apply_patch
 
     documents = []
     for (source, _), evaluation, outlook in zip(release.workloads, evaluations, outlooks, strict=True):

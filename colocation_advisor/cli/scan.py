@@ -221,7 +221,7 @@ def find_helm_values(
     """
     from colocation_advisor.scanner.helm import prove_values
     from pipeline.yaml_output import dump_yaml
-    from rules.remedies.state import Blocked
+    from remedies.state import Blocked
 
     try:
         proven = prove_values(chart, values or (), change)

@@ -366,7 +366,7 @@ def _print_function_profiles(
     wide: bool,
     output: Format,
 ) -> None:
-    from featurestore.profiles.function_profiles import describe_declared_mismatches
+    from interference.profiles.function_profiles import describe_declared_mismatches
 
     profiles, snapshot = _query(
         context, "functions", filters, namespace, required_names=(filters["function"],), wide=wide

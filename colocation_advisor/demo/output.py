@@ -32,10 +32,10 @@ from colocation_advisor.report.tables import read_function_profiles
 from colocation_advisor.report.terminal import render_outline, render_summary
 from colocation_advisor.report.wording import build_shortener
 from diagnosis.findings.ranking import shorten_names
-from featurestore.profiles.function_profiles import RESOURCES
 from featurestore.records.findings import Findings
 from featurestore.records.risks import Outlook
 from featurestore.snapshot import Snapshot
+from interference.profiles.function_profiles import RESOURCES
 from jobs.runtime.text_wrapping import wrap_text
 from pipeline.formats import join_names
 

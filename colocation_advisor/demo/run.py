@@ -34,10 +34,10 @@ from diagnosis.problems import findings_table
 from diagnosis.problems.published import read_plan
 from featurestore.numeric.parallel_map import create_pool
 from featurestore.records.findings import Findings
-from featurestore.registry import snapshot_file
 from featurestore.snapshot import Snapshot
 from featurestore.store import queries
 from featurestore.store.database import Store
+from interference.registry import snapshot_file
 from jobs import config
 from jobs.config import client_factories
 from jobs.history import collect

@@ -21,10 +21,10 @@ from colocation_advisor.demo.fake_servers import list_handler, serve_json, write
 from colocation_advisor.demo.service_scan import LIST_PATHS, ServiceRecording, scan_recording
 from colocation_advisor.scanner.result import ScanResult
 from colocation_advisor.server.webhook import admission_review
-from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
+from interference.registry.snapshot_builder import publish_snapshot
 from jobs.config import Settings
 from jobs.disks.inputs import read_state_directory
 from jobs.history import collect

@@ -12,13 +12,13 @@ from duckdb import DuckDBPyConnection
 from colocation_advisor.doctor.check_result import CheckResult, Verdict
 from colocation_advisor.doctor.webhook_checks import check_findings
 from colocation_advisor.report.source_advice import suggest_fix
-from featurestore.registry import slices, snapshot_file
-from featurestore.registry.snapshot_builder import load_or_upgrade_snapshot
 from featurestore.schemas import compute_usable_share, describe_usable_share
 from featurestore.store import gaps, queries, training_data
 from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
 from featurestore.store.recovery import RESTORE_ADVICE
+from interference.registry import slices, snapshot_file
+from interference.registry.snapshot_builder import load_or_upgrade_snapshot
 from jobs.config import Settings, StoreSettings
 from jobs.history.damaged_files import find_kept_files
 from jobs.trial.eligibility import check_eligibility

@@ -7,7 +7,8 @@ from typing import Final
 
 from colocation_advisor.report.blocks import Block, IncidentStory, Paragraph, Section
 from diagnosis.findings.short_names import omit_kinds
-from featurestore.incidents.history.occurrences import group_repeats
+from diagnosis.incidents.history.occurrences import group_repeats
+from diagnosis.incidents.shortage_wording import SHORTAGE_WORDING
 from featurestore.records.causes import CAUSES, Cause, IncidentCause
 from featurestore.records.findings import Findings
 from featurestore.records.incidents import (
@@ -18,7 +19,6 @@ from featurestore.records.incidents import (
     IncidentVictim,
     SharedResource,
 )
-from featurestore.records.shortage_wording import SHORTAGE_WORDING
 from pipeline.counted_resources import COUNTED_RESOURCES
 from pipeline.formats import (
     Names,

@@ -17,15 +17,15 @@ from diagnosis.findings.function_explanation import PairFacts, count_overlaps_by
 from diagnosis.findings.service_explanation import WindowPairFacts, explain_window_pair
 from diagnosis.problems.published import read_plan
 from diagnosis.team_access.namespaces import Namespace
-from featurestore.functions.types import EstimatorOptions
 from featurestore.records.findings import Findings
 from featurestore.records.verdicts import PairStatus, Reason, Verdict
-from featurestore.registry import models
-from featurestore.registry.models import Model
 from featurestore.schemas import describe_usable_share
 from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
 from featurestore.store import activation_staging, queries
 from featurestore.store.database import Store
+from interference.functions.types import EstimatorOptions
+from interference.registry import models
+from interference.registry.models import Model
 from jobs.config import Settings
 from jobs.runtime.json_conversion import to_jsonable
 from pipeline.errors import BadInput

@@ -7,7 +7,7 @@ from featurestore.records.finding_parts import Action, ActionKind, Change
 from featurestore.records.findings import Findings
 from featurestore.records.problems import Problem
 from pipeline.formats import Names, count_noun
-from rules.remedies.state import join_names
+from remedies.state import join_names
 
 
 def describe_changes(findings: Findings, action: Action, changes: Sequence[Change]) -> list[str]:

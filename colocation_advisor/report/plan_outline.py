@@ -13,8 +13,8 @@ from featurestore.records.finding_parts import Action, Change, ComparedOption, H
 from jobs.runtime.json_conversion import to_jsonable
 from pipeline.formats import Names, count_noun, format_lost, format_share, join_names, join_workloads
 from pipeline.yaml_output import dump_yaml
-from rules.remedies.comparison import DOING_NOTHING
-from rules.remedies.delivery.helm_values import CPU_TARGET
+from remedies.comparison import DOING_NOTHING
+from remedies.delivery.helm_values import CPU_TARGET
 
 EDITS_TITLE: Final = "What the fixes change"
 _MAX_RESTARTS: Final = 4

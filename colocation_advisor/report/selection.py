@@ -20,7 +20,7 @@ from featurestore.store.database import Store
 from pipeline.errors import BadInput
 from pipeline.records import Period
 from pipeline.times import format_time
-from rules.remedies.delivery.commands import remove_kubeconfig
+from remedies.delivery.commands import remove_kubeconfig
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -25,30 +25,30 @@ from diagnosis.causes.rollouts import find_slow_revisions
 from diagnosis.findings.node_map import read_node_map
 from diagnosis.findings.plot_queries import MAX_PLOTS, build_plots
 from diagnosis.findings.ranking import Evidence
+from diagnosis.incidents.history.loss import tabulate_loss
+from diagnosis.incidents.history.occurrences import select_period, select_victims
+from diagnosis.place.calls import list_call_claims, list_confirmed
 from diagnosis.place.service_rows import measure_services
 from diagnosis.place.stored_claims import read_claims
 from featurestore.arrow_conversion import to_frame
-from featurestore.incidents.history.claims import list_claims, mark_windows
-from featurestore.incidents.history.loss import tabulate_loss
-from featurestore.incidents.history.occurrences import select_period, select_victims
-from featurestore.loss.attribution import KnownCause, list_causes
-from featurestore.loss.calls import list_call_claims, list_confirmed
-from featurestore.loss.windows import measure_windows
 from featurestore.records.findings import Findings
 from featurestore.records.incidents import Incident
-from featurestore.registry.slices import read_range
 from featurestore.store import loss_queries, queries, window_queries
-from featurestore.training import window_slices
-from featurestore.training.loss_update import measure_stored_windows
-from featurestore.windows.analysis import WindowAnalysis, analyze_windows, pool_slices
-from featurestore.windows.pooling.slices import SliceEstimates
-from featurestore.windows.victim_tasks import open_local_workers
-from jobs.history.assessment import MAX_WINDOWS, AssessmentOptions, assess, choose_windows
+from interference.loss.attribution import KnownCause, list_causes
+from interference.loss.windows import measure_windows
+from interference.registry.slices import read_range
+from interference.training import window_slices
+from interference.training.loss_update import measure_stored_windows
+from interference.windows.analysis import WindowAnalysis, analyze_windows, pool_slices
+from interference.windows.claims import list_claims, mark_windows
+from interference.windows.pooling.slices import SliceEstimates
+from interference.windows.victim_tasks import open_local_workers
+from jobs.assessment import MAX_WINDOWS, AssessmentOptions, assess, choose_windows
 from pipeline.errors import BadInput
 from pipeline.function_names import is_function
 from pipeline.records import Period
 from pipeline.times import is_past
-from rules.remedies.delivery.helm_values import ValuesFinder
+from remedies.delivery.helm_values import ValuesFinder
 
 #: A history with more windows or pod days is fitted day by day. That bounds the memory and can be cached, but misses
 #: a few of the smallest slowdowns.

@@ -16,7 +16,7 @@ from duckdb import DuckDBPyConnection
 
 from colocation_advisor.scanner.cache_directory import CLUSTER, LOCK_FILE, STORE_FILE, delete_path
 from colocation_advisor.scanner.connection import ClusterView
-from featurestore.incidents.history.occurrences import select_period
+from diagnosis.incidents.history.occurrences import select_period
 from featurestore.records.hourly_loss import DAY_S
 from featurestore.records.incidents import Incident
 from featurestore.store import collected_windows, damaged_files, incident_queries, ingest, migrations

@@ -27,11 +27,11 @@ from pipeline.objects.quantity import parse_amount
 from pipeline.objects.yaml_loader import load_documents
 from pipeline.workload_names import WorkloadName
 from pipeline.yaml_output import dump_yaml
+from remedies.delivery.helm_values import ANNOTATIONS, CPU_TARGET, Setting, merge_values, nest_value
+from remedies.model.patches import apply_patch, read_mapping
+from remedies.model.pod_cpu import CONTAINER_LISTS
+from remedies.state import Blocked
 from rules.framework.advice import Json
-from rules.remedies.delivery.helm_values import ANNOTATIONS, CPU_TARGET, Setting, merge_values, nest_value
-from rules.remedies.model.patches import apply_patch, read_mapping
-from rules.remedies.model.pod_cpu import CONTAINER_LISTS
-from rules.remedies.state import Blocked
 
 _FieldPath = tuple[str | int, ...]
 _KeyPath = tuple[str, ...]
@@ -111,7 +111,7 @@ class Chart:
         self._values = values
 
     def find_values(self, release: str, settings: Sequence[Setting], earlier: Json) -> Json:
-        """See `rules.remedies.delivery.helm_values.ValuesFinder`."""
+        """See `remedies.delivery.helm_values.ValuesFinder`."""
         values: Json = {}
         for setting in settings:
             values = merge_values(values, self._find_value(release, setting, merge_values(earlier, values)))

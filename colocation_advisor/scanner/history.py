@@ -19,7 +19,7 @@ from colocation_advisor.scanner.options import ScanOptions, parse_headers, valid
 from featurestore.records.incidents import Incident
 from featurestore.store import collected_windows
 from featurestore.store.database import Store
-from jobs.history.assessment import ReadHeldPeak, ReadThrottling
+from jobs.assessment import ReadHeldPeak, ReadThrottling
 from jobs.history.window_collection import SCRAPE_DELAY
 from pipeline.collectors import memory_peaks
 from pipeline.collectors.throttling import read_throttling

@@ -22,11 +22,11 @@ from colocation_advisor.scanner.options import ScanOptions, parse_headers, valid
 from colocation_advisor.scanner.result import ScanResult
 from diagnosis.problems.published import read_plan
 from featurestore.records.findings import Findings
-from featurestore.registry.slices import digest_code
-from featurestore.registry.snapshot_file import load_snapshot, write_snapshot
 from featurestore.snapshot import TABLES, Snapshot, empty_snapshot
 from featurestore.store.database import Store
 from featurestore.store.window_queries import count_windows
+from interference.registry.slices import digest_code
+from interference.registry.snapshot_file import load_snapshot, write_snapshot
 from pipeline.clients.kubeconfig import list_login_files
 from pipeline.collectors.windows.survey import count_series
 from pipeline.errors import ColocationError, CorruptFileError
@@ -37,7 +37,16 @@ from pipeline.times import format_time
 T = TypeVar("T")
 
 #: A change to the code of any of these packages can change a result.
-PACKAGES: Final = ("colocation_advisor", "pipeline", "featurestore", "diagnosis", "rules", "jobs")
+PACKAGES: Final = (
+    "colocation_advisor",
+    "pipeline",
+    "featurestore",
+    "interference",
+    "diagnosis",
+    "rules",
+    "remedies",
+    "jobs",
+)
 _SNAPSHOT_FILE: Final = "result.snapshot"
 _RECORD_SUFFIX: Final = ".record"
 

@@ -18,7 +18,7 @@ from jobs.runtime.json_conversion import escape_unprintable, to_jsonable
 from pipeline.errors import BadInput
 from pipeline.file_io import atomic_write
 from pipeline.yaml_output import dump_yaml
-from rules.remedies.delivery.helm_values import merge_values
+from remedies.delivery.helm_values import merge_values
 
 #: The columns of ``scan -o csv``. `action` is the title of the action that resolves a finding.
 CSV_COLUMNS: Final = (

@@ -16,10 +16,10 @@ from colocation_advisor.scanner.result import ScanResult
 from diagnosis.findings.node_map import read_node_map
 from diagnosis.findings.plot_queries import MAX_PLOTS, build_plots
 from diagnosis.findings.short_names import suggest_workloads
+from diagnosis.incidents.history.occurrences import select_victims
 from diagnosis.problems import published
 from diagnosis.problems.measured_range import choose_reference
 from featurestore.arrow_conversion import to_frame
-from featurestore.incidents.history.occurrences import select_victims
 from featurestore.records.findings import Coverage, Findings
 from featurestore.records.incidents import Incident
 from featurestore.store.database import Store

@@ -21,7 +21,7 @@ from pipeline.collectors.cluster_state import read_release_state
 from pipeline.errors import BadInput, ColocationError
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import Period
-from rules.outlook.cluster import refresh_snapshot
+from remedies.outlook.cluster import refresh_snapshot
 
 #: A release is checked against a kept scan whose period ended less than this long ago.
 _MAX_AGE: Final = timedelta(hours=1)

@@ -8,7 +8,16 @@ import pkgutil
 import subprocess
 import tempfile
 
-PACKAGES = ("pipeline", "featurestore", "diagnosis", "rules", "jobs", "colocation_advisor")
+PACKAGES = (
+    "pipeline",
+    "featurestore",
+    "interference",
+    "diagnosis",
+    "rules",
+    "remedies",
+    "jobs",
+    "colocation_advisor",
+)
 #: Libraries that the advisor imports only inside functions.
 LAZY_IMPORTS = (
     "azure.identity",

@@ -19,12 +19,12 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from diagnosis.facts.conditions import Conditions
 from diagnosis.harm.loss_rows import NAMES
+from diagnosis.harm.traffic import MIN_SLOWDOWN, QUEUEING, Measurements, Traffic, share_of, sum_runs
+from diagnosis.incidents.history.loss import SOURCE as INCIDENTS
 from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import decode_dictionaries, to_floats, to_frame, to_mask, to_micros
-from featurestore.incidents.history.loss import SOURCE as INCIDENTS
-from featurestore.loss.conditions import Conditions
-from featurestore.loss.traffic import MIN_SLOWDOWN, QUEUEING, Measurements, Traffic, share_of, sum_runs
 from featurestore.numeric.minutes import MinuteIndex
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import SlowRevision

@@ -16,12 +16,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import scipy
 
+from diagnosis.harm.traffic import group_rows
 from featurestore.arrow_conversion import to_floats, to_frame, to_micros
-from featurestore.incidents.history.claims import ClaimedTime, mark_windows
-from featurestore.loss.traffic import group_rows
 from featurestore.numeric.latency import is_plausible_latency
 from featurestore.records.finding_parts import SlowRevision
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
+from interference.windows.claims import ClaimedTime, mark_windows
 from pipeline.objects.revisions import Rollout, list_rollouts
 from pipeline.objects.workloads import is_batch, read_template_hash
 

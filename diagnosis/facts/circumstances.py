@@ -18,6 +18,8 @@ import pyarrow.compute as pc
 import scipy
 from msgspec.structs import replace
 
+from diagnosis.facts.conditions import Conditions, NodeTraits
+from diagnosis.harm.traffic import Measurements
 from featurestore import microseconds
 from featurestore.array_types import Floats, Ints
 from featurestore.arrow_conversion import (
@@ -26,8 +28,6 @@ from featurestore.arrow_conversion import (
     to_frame,
     to_micros,
 )
-from featurestore.loss.conditions import Conditions, NodeTraits
-from featurestore.loss.traffic import Measurements
 from featurestore.numeric.coincidence import MIN_AGREEMENT, coincides, measure_agreement, to_periods
 from featurestore.numeric.latency import is_plausible_latency
 from featurestore.numeric.quantiles import sample_quantiles
@@ -59,7 +59,7 @@ from featurestore.records.verdicts import Signal
 from featurestore.schemas import USAGE_COLUMNS, WINDOW_MIN_EFFECT
 from featurestore.snapshot import index_memory_peaks
 from featurestore.store.workload_peaks import measure_peaks
-from featurestore.windows.panel.signals import MIN_CPU_CORES
+from interference.windows.panel.signals import MIN_CPU_CORES
 from pipeline.formats import format_change, format_share
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Node, Period

@@ -15,10 +15,10 @@ import numpy as np
 import pyarrow as pa
 
 from featurestore.arrow_conversion import to_codes, to_micros, unique_strings
-from featurestore.functions.pairs.systematic_error import SYSTEMATIC_ERROR, Z_90, evidence_factor_to_halve
 from featurestore.microseconds import from_micros
 from featurestore.records.hourly_loss import DAY_S
 from featurestore.records.verdicts import PairStatus, Reason, Verdict
+from interference.functions.pairs.systematic_error import SYSTEMATIC_ERROR, Z_90, evidence_factor_to_halve
 from pipeline.formats import format_percent, format_slowdown
 
 Row = Mapping[str, Any]

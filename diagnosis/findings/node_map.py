@@ -14,7 +14,7 @@ from typing import Final, Literal, NamedTuple
 from duckdb import DuckDBPyConnection
 
 from diagnosis.findings.harm import rank_urgency
-from featurestore.incidents.history.occurrences import group_repeats
+from diagnosis.incidents.history.occurrences import group_repeats
 from featurestore.records.findings import Finding, Findings, NoisyNeighbour
 from featurestore.records.incidents import NO_POD, Incident, SharedResource, classify_resource
 from featurestore.snapshot import Snapshot, iter_rows

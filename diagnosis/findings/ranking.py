@@ -16,9 +16,9 @@ from diagnosis.findings.function_crowds import find_small_culprits, list_crowds
 from diagnosis.findings.harm import sum_harm, weigh_harm
 from diagnosis.findings.short_names import omit_kinds
 from diagnosis.harm.loss_rows import list_periods
+from diagnosis.incidents.history.occurrences import drop_repeated_plots, select_period, select_victims
 from diagnosis.place.dependencies import list_dependencies
 from featurestore.arrow_conversion import to_frame, to_records
-from featurestore.incidents.history.occurrences import drop_repeated_plots, select_period, select_victims
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import SlowRevision, WorstOccurrence
 from featurestore.records.findings import (
@@ -55,7 +55,7 @@ from featurestore.schemas import (
     WINDOW_EXPLANATIONS,
     WORKLOAD_ASSESSMENTS,
 )
-from featurestore.verdict_rules import (
+from interference.verdict_rules import (
     group_occurrences,
     has_returned,
     is_one_brief_incident,

@@ -21,7 +21,7 @@ from featurestore.records.causes import Cause
 from featurestore.records.findings import Finding, NoisyNeighbour, Subject
 from featurestore.records.hourly_loss import DAY, HOUR, Remainder, floor_hour
 from featurestore.records.incidents import Incident
-from featurestore.verdict_rules import group_occurrences
+from interference.verdict_rules import group_occurrences
 from pipeline.records import Period
 
 #: A finding stays in the plan for this long after its last harm, or for twice its longest earlier pause.

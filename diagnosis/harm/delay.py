@@ -16,10 +16,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from diagnosis.harm.loss_rows import index_subjects, select_causes
+from diagnosis.harm.traffic import group_rows, share_of
+from diagnosis.incidents.history.loss import SOURCE as INCIDENTS
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.arrow_conversion import to_floats, to_mask
-from featurestore.incidents.history.loss import SOURCE as INCIDENTS
-from featurestore.loss.traffic import group_rows, share_of
 from featurestore.numeric.minutes import MINUTES_PER_HOUR, MinuteIndex, MinuteShares, flag_lasting
 from featurestore.records.causes import Cause
 from featurestore.records.findings import Finding

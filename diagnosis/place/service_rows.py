@@ -15,11 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.lib.stride_tricks import sliding_window_view
 
-from diagnosis.place.services import Origin, Service, divide_delays
-from featurestore.array_types import Floats, Mask
-from featurestore.arrow_conversion import to_frame
-from featurestore.loss.calls import LIST_Z, CallGraph
-from featurestore.loss.traffic import (
+from diagnosis.harm.traffic import (
     MIN_SLOWDOWN,
     Measurements,
     Traffic,
@@ -28,6 +24,10 @@ from featurestore.loss.traffic import (
     sum_hours,
     sum_nearby_hour,
 )
+from diagnosis.place.calls import LIST_Z, CallGraph
+from diagnosis.place.services import Origin, Service, divide_delays
+from featurestore.array_types import Floats, Mask
+from featurestore.arrow_conversion import to_frame
 from featurestore.numeric.minutes import MINUTES_PER_HOUR, encode_minutes
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import SlowRevision

@@ -13,10 +13,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from diagnosis.causes.division import Causes, select_estimates
+from diagnosis.facts.conditions import Conditions
+from diagnosis.harm.traffic import MIN_SLOWDOWN, QUEUEING, Measurements, group_rows, share_of
+from diagnosis.place.calls import Call, CallGraph, Calls, CallTimes, sum_calls
 from featurestore.array_types import Floats, Mask
-from featurestore.loss.calls import Call, CallGraph, Calls, CallTimes, sum_calls
-from featurestore.loss.conditions import Conditions
-from featurestore.loss.traffic import MIN_SLOWDOWN, QUEUEING, Measurements, group_rows, share_of
 from featurestore.numeric.coincidence import MIN_AGREEMENT, coincides, measure_agreement
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import SlowRevision

@@ -3,9 +3,9 @@
 import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
-from featurestore.incidents.history.claims import ClaimedTime, list_claims
-from featurestore.loss.calls import list_call_claims
+from diagnosis.place.calls import list_call_claims
 from featurestore.store import incident_queries, queries, window_queries
+from interference.windows.claims import ClaimedTime, list_claims
 from pipeline.records import Period
 
 

@@ -7,10 +7,10 @@ from typing import Final
 
 import numpy as np
 
+from diagnosis.harm.traffic import MIN_SLOWDOWN
+from diagnosis.place.calls import Call, CallTimes
 from diagnosis.place.services import Service
 from featurestore.array_types import Floats, Mask
-from featurestore.loss.calls import Call, CallTimes
-from featurestore.loss.traffic import MIN_SLOWDOWN
 from featurestore.records.finding_parts import StepKind, TimeChart, TimeStep
 from featurestore.records.impact import IMPACT
 from featurestore.store.timelines import MAX_POINTS, OTHERS

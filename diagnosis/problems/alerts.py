@@ -21,8 +21,9 @@ from diagnosis.findings.acceptance import identify_acceptance, list_accepted
 from diagnosis.findings.short_names import omit_kind
 from diagnosis.harm.delay import Delay, Group, identify_group, measure_delays
 from diagnosis.harm.loss_rows import index_subjects
+from diagnosis.harm.traffic import Measurements
+from diagnosis.incidents.shortage_wording import SHORTAGE_WORDING
 from diagnosis.problems.grouping import is_follower, list_suspects
-from featurestore.loss.traffic import Measurements
 from featurestore.numeric.coincidence import MARGIN_S
 from featurestore.numeric.minutes import MINUTES_PER_HOUR
 from featurestore.records.causes import CAUSES, Cause
@@ -32,7 +33,6 @@ from featurestore.records.hourly_loss import SERVICES
 from featurestore.records.impact import IMPACT
 from featurestore.records.incidents import HarmKind, Incident, rank_harm
 from featurestore.records.problems import Alert, AlertName, Problem
-from featurestore.records.shortage_wording import SHORTAGE_WORDING
 from pipeline.formats import format_share, join_names
 from pipeline.workload_names import WorkloadName
 

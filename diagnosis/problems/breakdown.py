@@ -21,6 +21,9 @@ from diagnosis.findings.ranking import shorten_names
 from diagnosis.findings.short_names import omit_kinds
 from diagnosis.harm.impact import is_only_estimated
 from diagnosis.harm.loss_rows import cut_loss, index_subjects, select_causes
+from diagnosis.harm.traffic import MIN_SLOWDOWN
+from diagnosis.incidents.history import loss as incident_loss
+from diagnosis.incidents.history.occurrences import select_period, select_victims
 from diagnosis.place.dependencies import link_dependency, list_dependencies
 from diagnosis.place.services import Origin
 from diagnosis.problems.grouping import find_coinciding_problem, is_follower, list_problems
@@ -28,9 +31,6 @@ from diagnosis.problems.measured_range import MeasuredRange, RangeHistory
 from diagnosis.problems.steps import select_steps
 from diagnosis.problems.titles import describe_fact, describe_harm, describe_origin, describe_path, name_origin
 from featurestore.arrow_conversion import to_frame
-from featurestore.incidents.history import loss as incident_loss
-from featurestore.incidents.history.occurrences import select_period, select_victims
-from featurestore.loss.traffic import MIN_SLOWDOWN
 from featurestore.records.causes import CAUSES, Cause, IncidentCause
 from featurestore.records.finding_parts import (
     ActionKind,

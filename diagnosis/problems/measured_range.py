@@ -14,14 +14,14 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
+from diagnosis.harm.traffic import MIN_SLOWDOWN, Measurements, share_of
+from diagnosis.harm.usual_level import REACH
+from diagnosis.place.calls import QUESTION_Z, CallGraph
 from diagnosis.place.service_rows import ServiceRows
 from diagnosis.place.services import Origin, divide_delays
 from diagnosis.place.time_table import TimeTable, chart_time, find_place
 from featurestore.array_types import Mask
 from featurestore.arrow_conversion import decode_dictionaries, to_floats, to_frame, to_micros
-from featurestore.loss.calls import QUESTION_Z, CallGraph
-from featurestore.loss.traffic import MIN_SLOWDOWN, Measurements, share_of
-from featurestore.loss.usual_level import REACH
 from featurestore.numeric.minutes import to_minute
 from featurestore.records.finding_parts import Fact, SlowRevision, TimeChart
 from featurestore.records.findings import UNKNOWN_BACKEND, Findings, SlowRollout, Subject

@@ -9,9 +9,9 @@ from diagnosis.findings.plot_queries import build_plots
 from diagnosis.problems.published import list_functions, read_plots
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import RETENTION
-from featurestore.registry import models
 from featurestore.snapshot import Snapshot
 from featurestore.store.database import Store
+from interference.registry import models
 from pipeline.records import Period
 
 _LATEST_PLOTS = "SELECT victim, aggressor, arg_max(document, model) FROM pair_plots WHERE cluster = ? GROUP BY ALL"

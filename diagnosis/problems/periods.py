@@ -11,8 +11,8 @@ import pyarrow.compute as pc
 
 from diagnosis.harm.course import Span, join_spans
 from diagnosis.harm.loss_rows import index_subjects, select_causes, select_loss
+from diagnosis.incidents.history import loss as incident_loss
 from featurestore.arrow_conversion import to_floats
-from featurestore.incidents.history import loss as incident_loss
 from featurestore.numeric.minutes import MinuteIndex
 from featurestore.records.causes import Cause
 from featurestore.records.findings import Findings

@@ -21,9 +21,9 @@ from diagnosis.findings.status import Case, add_status
 from diagnosis.harm.course import read_courses
 from diagnosis.harm.impact import rate_harm
 from diagnosis.harm.loss_rows import filter_loss, select_loss
+from diagnosis.incidents.history.occurrences import drop_repeated_plots, select_period
 from diagnosis.problems.grouping import add_problems
 from featurestore.arrow_conversion import to_frame
-from featurestore.incidents.history.occurrences import drop_repeated_plots, select_period
 from featurestore.numeric.minutes import MinuteIndex
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import DAY, SERVICES, Remainder, floor_hour

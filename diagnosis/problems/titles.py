@@ -6,6 +6,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from diagnosis.findings.harm import find_main_origin
+from diagnosis.incidents.shortage_wording import SHORTAGE_WORDING
 from featurestore.records.causes import CAUSES, Cause, Crowd
 from featurestore.records.finding_parts import ContentionKind, Fact, FactKind, Harm, Severity
 from featurestore.records.findings import (
@@ -24,7 +25,6 @@ from featurestore.records.hourly_loss import EVENTS
 from featurestore.records.impact import IMPACT
 from featurestore.records.incidents import SharedResource
 from featurestore.records.problems import Problem
-from featurestore.records.shortage_wording import SHORTAGE_WORDING
 from featurestore.records.verdicts import RESOURCE_NAMES, Reason, Signal
 from pipeline.formats import (
     Names,

@@ -1,6 +1,6 @@
 """Find the changes to workloads, and select those that may have fixed a finding.
 
-The windows show requests, limits, revisions, nodes and replicas. `rules.remedies.known_changes` reads the other
+The windows show requests, limits, revisions, nodes and replicas. `remedies.known_changes` reads the other
 settings from the API.
 """
 
@@ -16,9 +16,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
+from diagnosis.harm.traffic import Measurements, Traffic
 from featurestore.array_types import Floats, Ints
 from featurestore.arrow_conversion import to_codes, to_micros, unique_strings
-from featurestore.loss.traffic import Measurements, Traffic
 from featurestore.microseconds import from_micros
 from featurestore.records.causes import CAUSES, Scope
 from featurestore.records.findings import Finding, OvercommittedNode

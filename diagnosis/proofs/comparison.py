@@ -19,10 +19,10 @@ from msgspec.structs import replace
 
 from diagnosis.facts.circumstances import AT_WORK, MIN_WINDOWS, UNEXPOSED, estimate_mean, find_busy_level
 from diagnosis.harm.course import Course, Span
+from diagnosis.harm.traffic import Measurements, Traffic, share_of, sum_runs
 from diagnosis.proofs.changes import ROLLOUT, list_roles
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.arrow_conversion import to_codes, to_floats, to_mask, to_micros
-from featurestore.loss.traffic import Measurements, Traffic, share_of, sum_runs
 from featurestore.microseconds import from_micros
 from featurestore.microseconds import to_micros as time_to_micros
 from featurestore.numeric.minutes import MinuteIndex

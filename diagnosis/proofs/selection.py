@@ -14,10 +14,10 @@ from msgspec.structs import replace
 
 from diagnosis.harm.course import Course
 from diagnosis.harm.loss_rows import index_subjects, select_causes
+from diagnosis.harm.traffic import Measurements
 from diagnosis.place.dependencies import group_callers
 from diagnosis.proofs.changes import ROLLOUT, is_undone, read_sizes, select_changes
 from diagnosis.proofs.comparison import FixTest
-from featurestore.loss.traffic import Measurements
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import Action, ActionKind
 from featurestore.records.findings import Dependency, Finding, Findings

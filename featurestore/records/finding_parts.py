@@ -209,7 +209,7 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
         since: Start of the first window that was used or, without any, of the range.
         until: End of the last one.
         mean_latency_s: Its mean latency in that time, or None if it was not measured.
-        usual_latency_s: Its usual latency. See `featurestore.loss.usual_level`.
+        usual_latency_s: Its usual latency. See `diagnosis.harm.usual_level`.
         steps: Where the time went. It is empty if no calls were timed.
         chart: The same over time, if the latency was measured.
         place: The deepest workload or backend in which most of the added time was spent, if there is one.

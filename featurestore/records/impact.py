@@ -21,7 +21,7 @@ class ImpactThresholds:
     """All thresholds of harm.
 
     Attributes:
-        usual_quantile: The low quantile of `featurestore.loss.usual_level`. It also replaces the median in a history
+        usual_quantile: The low quantile of `diagnosis.harm.usual_level`. It also replaces the median in a history
             that is shorter than `short_history`, where a few incidents can fill most of the time.
         short_history: See `usual_quantile`.
         critical: The impact, in latency, from which a problem is critical.

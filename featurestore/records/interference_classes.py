@@ -1,6 +1,6 @@
 """The classes of an interference profile, and its wording.
 
-`featurestore.profiles.interference_profiles` computes the profiles. This module is separate because the server
+`interference.profiles.interference_profiles` computes the profiles. This module is separate because the server
 must not import scikit-learn.
 """
 

@@ -1,6 +1,6 @@
 """How the latency of services rises with the CPU load of their nodes, in a cluster where any load hurts.
 
-The *load* is the share of a node's CPUs that other pods use. `featurestore.windows.load.curve` fits the curves.
+The *load* is the share of a node's CPUs that other pods use. `interference.windows.load.curve` fits the curves.
 """
 
 from collections.abc import Collection, Iterable, Mapping

@@ -1,6 +1,6 @@
 """The verdicts on a pair of workloads, their reasons, and the thresholds behind them.
 
-`featurestore.verdict_rules` chooses a pair's reason, which implies its verdict and status. All three are stored in
+`interference.verdict_rules` chooses a pair's reason, which implies its verdict and status. All three are stored in
 the pair table. Other code reads them there, and never derives a verdict from a probability.
 """
 

@@ -262,7 +262,7 @@ CREATE TABLE pair_plots (            -- plot data of the top findings, as the JS
     document VARCHAR NOT NULL
 );
 
-CREATE TABLE slices (                -- featurestore/registry/slices.py describes the columns and the files
+CREATE TABLE slices (                -- interference/registry/slices.py describes the columns and the files
     cluster VARCHAR NOT NULL, since BIGINT NOT NULL, until BIGINT NOT NULL,
     read_since BIGINT NOT NULL, read_until BIGINT NOT NULL, rows BIGINT NOT NULL,
     fingerprint VARCHAR NOT NULL, merged BOOLEAN NOT NULL, source VARCHAR NOT NULL

@@ -18,11 +18,11 @@ from typing import BinaryIO, Final
 
 import msgspec
 
-from featurestore.registry import slices
-from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store import control_store, damaged_files, decision_spool, recovery
 from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
+from interference.registry import slices
+from interference.registry.snapshot_builder import publish_snapshot
 from jobs.config import StoreSettings
 from jobs.runtime.digest_headers import sha256_path
 from jobs.trial import trial_store

@@ -20,21 +20,18 @@ from msgspec.structs import replace
 
 from diagnosis.causes import rollouts
 from diagnosis.findings.ranking import Evidence
+from diagnosis.harm.traffic import sort_by_workload
+from diagnosis.harm.usual_level import REACH
 from diagnosis.place.service_rows import measure_services
 from diagnosis.problems import findings_table, published
 from diagnosis.problems.alerts import AlertOptions
 from diagnosis.problems.model_plots import save_plots
 from diagnosis.team_access.namespaces import map_function_teams
-from featurestore.incidents.history.claims import list_claims
-from featurestore.loss.traffic import sort_by_workload
-from featurestore.loss.usual_level import REACH
 from featurestore.records.finding_parts import SlowRevision
 from featurestore.records.findings import Findings, NoisyNeighbour, SlowRollout
 from featurestore.records.hourly_loss import DAY, HOUR, RETENTION, REVISED_PERIOD, SERVICES, floor_hour
 from featurestore.records.incidents import Incident
 from featurestore.records.memory import Memory
-from featurestore.registry import models
-from featurestore.registry.snapshot_builder import build_snapshot, publish_snapshot
 from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
 from featurestore.store import (
     collected_windows,
@@ -48,8 +45,11 @@ from featurestore.store.action_pods import read_function_index
 from featurestore.store.database import Store
 from featurestore.store.pod_starts import read_pod_starts
 from featurestore.store.workload_peaks import read_memory_peaks
+from interference.registry import models
+from interference.registry.snapshot_builder import build_snapshot, publish_snapshot
+from interference.windows.claims import list_claims
+from jobs.assessment import AssessmentOptions, assess, choose_windows
 from jobs.config import KubernetesSettings, PrometheusSettings, Settings, client_factories
-from jobs.history.assessment import AssessmentOptions, assess, choose_windows
 from jobs.history.sources import select_own_series
 from pipeline.clients.service_account import read_own_namespace
 from pipeline.collectors import memory_peaks, throttling, workloads
@@ -59,7 +59,7 @@ from pipeline.inventory import take_inventory
 from pipeline.objects.cluster_state import ClusterState, Throttling
 from pipeline.records import Period
 from pipeline.schemas import WINDOWS
-from rules.remedies import functions as function_remedy
+from remedies import functions as function_remedy
 from rules.view.policy_settings import MODES, Mode, Policy
 from rules.webhook_status import explain_unavoidable
 

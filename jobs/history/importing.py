@@ -16,13 +16,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
-from featurestore.registry import slices
-from featurestore.registry.checkpoints import Checkpoints
-from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store import activation_staging, imported_pods, queries
 from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store, staging_connection
 from featurestore.store.ingest import IMPORT_SOURCE, ingest
+from interference.registry import slices
+from interference.registry.checkpoints import Checkpoints
+from interference.registry.snapshot_builder import publish_snapshot
 from jobs.config import Settings, cluster_names
 from jobs.history.incident_search import search_import
 from jobs.trial.trial_store import delete_cluster_trials

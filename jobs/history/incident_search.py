@@ -15,13 +15,13 @@ import msgspec
 import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
+from diagnosis.incidents.continuation import continue_incidents
+from diagnosis.incidents.history import loss
+from diagnosis.incidents.history.occurrences import LOOP_GAP, is_plain_exit, is_same, update_occurrences
+from diagnosis.incidents.procedure import find_incidents, needs_earlier_day, needs_usage_outside_pods
+from diagnosis.incidents.screening import Urgency, WindowTimelines, find_clues, select_clues
+from diagnosis.incidents.steps import find_runs
 from featurestore.array_types import Mask
-from featurestore.incidents.continuation import continue_incidents
-from featurestore.incidents.history import loss
-from featurestore.incidents.history.occurrences import LOOP_GAP, is_plain_exit, is_same, update_occurrences
-from featurestore.incidents.procedure import find_incidents, needs_earlier_day, needs_usage_outside_pods
-from featurestore.incidents.screening import Urgency, WindowTimelines, find_clues, select_clues
-from featurestore.incidents.steps import find_runs
 from featurestore.records.hourly_loss import DAY_S, HOUR, RETENTION, floor_hour
 from featurestore.records.incidents import Incident, SharedResource
 from featurestore.store import collected_windows, incident_queries, loss_queries, queries, window_queries

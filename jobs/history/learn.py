@@ -9,17 +9,17 @@ from datetime import datetime
 from functools import partial
 
 from diagnosis.place.stored_claims import read_claims
-from featurestore.registry import models
 from featurestore.store import decisions, imported_pods, queries, training_data
 from featurestore.store.activation_pods import count_cold_starts_and_pods, count_unmatched_pods
 from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
-from featurestore.training.config import TrainingConfig
-from featurestore.training.engines.base import Engine, Progress, no_progress
-from featurestore.training.engines.local import LocalEngine
-from featurestore.training.report import TrainingReport
-from featurestore.training.spark.driver import SparkEngine
-from featurestore.training.trainer import Trainer
+from interference.registry import models
+from interference.training.config import TrainingConfig
+from interference.training.engines.base import Engine, Progress, no_progress
+from interference.training.engines.local import LocalEngine
+from interference.training.report import TrainingReport
+from interference.training.spark.driver import SparkEngine
+from interference.training.trainer import Trainer
 from jobs.config import Settings
 from jobs.history.findings_update import assess_and_publish
 from jobs.history.sources import reconcile_action_pods

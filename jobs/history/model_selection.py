@@ -9,10 +9,10 @@ from typing import Any
 from duckdb import DuckDBPyConnection
 
 from featurestore.records.verdicts import PairStatus
-from featurestore.registry import models
-from featurestore.registry.models import Model
 from featurestore.store.database import Store
 from featurestore.store.profile_history import record_profiles
+from interference.registry import models
+from interference.registry.models import Model
 from jobs.config import Settings
 from jobs.history.findings_update import assess_and_publish
 from pipeline.errors import BadInput

@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import Final
 
+from diagnosis.harm.traffic import Measurements
 from diagnosis.problems import findings_table
 from diagnosis.problems.published import NO_PLAN_NOTE
 from diagnosis.proofs.changes import ROLLOUT, find_changes, list_roles
-from featurestore.loss.traffic import Measurements
 from featurestore.records.findings import Findings
 from featurestore.records.incidents import Incident
 from featurestore.records.memory import Memory

@@ -12,10 +12,10 @@ import pyarrow as pa
 import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.registry.models import needs_early_fit
-from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store import collected_windows, gaps, incident_queries, ingest, queries, window_queries
 from featurestore.store.database import Store
+from interference.registry.models import needs_early_fit
+from interference.registry.snapshot_builder import publish_snapshot
 from jobs.config import ClusterSettings, PrometheusSettings, Settings
 from jobs.config.client_factories import connect_kubernetes, connect_prometheus, expects_usage_of_all_pods
 from jobs.history.findings_update import assess_and_publish

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import structlog
 
-from featurestore.registry import snapshot_builder, snapshot_file
-from featurestore.registry.snapshot_builder import write_snapshot_file
 from featurestore.store.database import Store
+from interference.registry import snapshot_builder, snapshot_file
+from interference.registry.snapshot_builder import write_snapshot_file
 from jobs.config import Settings, load_settings
 from jobs.runtime import logs
 from jobs.runtime.periodic import FileSignature, PeriodicTask, file_signature

@@ -8,7 +8,7 @@ import structlog
 
 from featurestore.records.trials import ENROLMENT_LABEL, Trial
 from featurestore.store.database import Store
-from featurestore.trial.enrolments import ListedPod, record_listed_pods
+from interference.trial.enrolments import ListedPod, record_listed_pods
 from jobs.config import KubernetesSettings, client_factories
 from pipeline.clients import api_paths
 from pipeline.errors import ColocationError

@@ -21,7 +21,7 @@ from featurestore.store import decision_spool
 from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
 from featurestore.store.decisions import MAX_SCHEDULING_DELAY
-from featurestore.trial.enrolments import move_namespace
+from interference.trial.enrolments import move_namespace
 from jobs.config import KubernetesSettings, Settings, client_factories
 from jobs.trial import trial_store
 from jobs.trial.confirmation import confirm_enrolments
@@ -68,7 +68,7 @@ def update_trials(settings: Settings, now: datetime) -> None:
 def _analyze(settings: Settings, store: Store, control: ControlStore, trial: Trial, now: datetime) -> bool:
     """Analyse one trial and store the result. Return False after an unexpected error."""
     # The analysis needs numerical libraries, which take long to load.
-    from featurestore.trial.analysis import analyze_trial, find_harmed_namespaces
+    from interference.trial.analysis import analyze_trial, find_harmed_namespaces
     from jobs.trial.eligibility import check_eligibility
 
     api_settings = _find_api_settings(settings, trial)

@@ -7,7 +7,7 @@ from playwright.sync_api import Browser, expect
 
 from colocation_advisor.report.html import render_report
 from diagnosis.problems.published import read_findings, read_plots
-from rules.remedies.plan import add_plan
+from remedies.plan import add_plan
 from tests.support.browser import needs_chromium, open_tab
 from tests.support.sample_findings import build_snapshot
 

@@ -13,7 +13,7 @@ from benchmarks.accuracy.inputs import run_command
 from colocation_advisor.server.access_review import AccessReviewer
 from colocation_advisor.server.auth import AuthPolicy
 from featurestore.records.hourly_loss import HOUR
-from featurestore.registry.snapshot_file import load_snapshot
+from interference.registry.snapshot_file import load_snapshot
 from jobs.config import StoreSettings
 from tests.support import team_cluster
 from tests.support.browser import needs_chromium, open_tab

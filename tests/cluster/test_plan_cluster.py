@@ -17,10 +17,10 @@ from colocation_advisor.scanner.connection import read_cluster
 from colocation_advisor.scanner.options import ScanOptions
 from diagnosis.findings.ranking import Evidence, build_findings
 from featurestore.arrow_conversion import to_frame
-from featurestore.loss.attribution import list_causes
-from featurestore.loss.windows import measure_windows
 from featurestore.records.finding_parts import Action
-from featurestore.windows.analysis import analyze_windows
+from interference.loss.attribution import list_causes
+from interference.loss.windows import measure_windows
+from interference.windows.analysis import analyze_windows
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import Period
 from tests.support.assessments import complete_findings

@@ -6,10 +6,10 @@ from functools import partial
 
 import pytest
 
-from rules.remedies import edits
-from rules.remedies.model.pod_cpu import Amounts
-from rules.remedies.plan import build_state
-from rules.remedies.state import PlanState
+from remedies import edits
+from remedies.model.pod_cpu import Amounts
+from remedies.plan import build_state
+from remedies.state import PlanState
 from tests.support.cluster import Cluster
 from tests.support.incident_nodes import GIB
 from tests.support.plan_clusters import Json, build_cluster, build_findings, container, with_state, workload

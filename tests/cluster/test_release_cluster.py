@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from colocation_advisor.cli.main import main
-from rules.outlook.templates import is_same_template
+from remedies.outlook.templates import is_same_template
 from tests.support.cluster import Cluster
 from tests.support.control_plane import PROGRAMS, start_control_plane
 from tests.support.scheduler_oracle import REQUIRED

@@ -10,8 +10,8 @@ from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.cluster_state import read_cluster_state
 from pipeline.collectors.workloads import read_objects
 from pipeline.records import KubeContext
-from rules.remedies.model.cluster import Cluster as PlannedCluster
-from rules.remedies.plan import add_plan
+from remedies.model.cluster import Cluster as PlannedCluster
+from remedies.plan import add_plan
 from tests.support.cluster import MERGE, PODS, Cluster
 from tests.support.installed import NAME, Installation
 from tests.support.plan_clusters import build_findings, container, workload

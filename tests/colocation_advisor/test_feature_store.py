@@ -20,7 +20,6 @@ from colocation_advisor import (
 )
 from colocation_advisor.cli import main
 from featurestore.features.exposure import to_matrix
-from featurestore.functions.features.design_matrix import compute_exposure
 from featurestore.schemas import RESOURCE_USAGE
 from featurestore.store import queries, time_ranges, training_data
 from featurestore.store.activation_staging import write_resource_usage
@@ -28,8 +27,9 @@ from featurestore.store.analyst_views import VIEW_NAMES
 from featurestore.store.database import Store
 from featurestore.store.export_queries import FEATURE_VIEWS
 from featurestore.store.profile_history import record_profiles
-from featurestore.training.engines.base import TrainingData, TrainingOptions
-from featurestore.training.engines.slice_fit import prepare_data
+from interference.functions.features.design_matrix import compute_exposure
+from interference.training.engines.base import TrainingData, TrainingOptions
+from interference.training.engines.slice_fit import prepare_data
 from pipeline.records import Period
 from tests.support.stores import NOON, NOON_MS, minutes, put
 

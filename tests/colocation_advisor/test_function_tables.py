@@ -12,7 +12,7 @@ import pytest
 from colocation_advisor.cli import main
 from colocation_advisor.server.api.sources import read_sources
 from colocation_advisor.server.metrics.model import training_metrics
-from featurestore.registry.snapshot_file import write_snapshot
+from interference.registry.snapshot_file import write_snapshot
 from jobs.config import Settings
 from jobs.runtime.status_files import STATUS_FILE, JobStatus, Status, write_status
 from tests.support.service import FakeBackend, serve_app

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from featurestore import co_runner_hashes
-from featurestore.training.engines import output_tables
+from interference.training.engines import output_tables
 
 NAMES = ("guest/a", "guest/b", "other/a", "")
 HASHES = co_runner_hashes.hash_functions(NAMES)

@@ -18,8 +18,8 @@ from dashboards.generate import RULES
 from diagnosis.problems.published import read_findings
 from diagnosis.team_access.namespaces import make_alias
 from featurestore.records.findings import NoisyNeighbour
-from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
+from interference.registry.snapshot_file import load_snapshot
 from jobs.config import Settings
 from jobs.history.learn import run_training
 from jobs.runtime.request_counters import ServerCounters

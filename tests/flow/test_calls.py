@@ -13,8 +13,8 @@ from benchmarks.histories.product import Product, connect
 from colocation_advisor.report.selection import build_selection
 from colocation_advisor.server.metrics.alerts import AlertSeries
 from diagnosis.team_access.namespaces import Namespace
-from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.snapshot import Snapshot
+from interference.registry.snapshot_file import load_snapshot
 from jobs.config import load_settings
 from pipeline.node_timeline import PodSeries
 from tests.support.incident_nodes import RawSeries

@@ -14,10 +14,10 @@ from benchmarks.histories.checks import LOSS_TOLERANCE, index_findings, list_wor
 from benchmarks.histories.cluster import CART, CROWD, HOG, HOUR, MINUTE, WEB, Key, SketchedCluster, to_time
 from benchmarks.histories.generator import Ending, History, Mechanism, Story, play_history
 from benchmarks.histories.product import Document, Product, connect
+from diagnosis.incidents.procedure import find_incidents
+from diagnosis.incidents.steps import find_runs
 from diagnosis.problems.published import NO_PLAN_NOTE
-from featurestore.incidents.procedure import find_incidents
-from featurestore.incidents.steps import find_runs
-from jobs.history import assessment
+from jobs import assessment
 from pipeline.node_timeline import PodSeries
 from tests.support.incident_nodes import GIB, draw_bursts, drop_period
 

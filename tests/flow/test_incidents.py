@@ -13,7 +13,7 @@ from benchmarks.accuracy.inputs import run_command
 from colocation_advisor import scan
 from colocation_advisor.cli import main
 from diagnosis.problems.published import read_findings
-from featurestore.registry.snapshot_file import load_snapshot
+from interference.registry.snapshot_file import load_snapshot
 from jobs.config import load_settings
 from jobs.history import collect
 from pipeline.node_timeline import PodSeries

@@ -19,7 +19,7 @@ from colocation_advisor import analyze, scan
 from colocation_advisor.cli.main import app
 from colocation_advisor.demo import service_scan
 from colocation_advisor.scanner.options import ScanOptions
-from featurestore.registry.snapshot_file import load_snapshot
+from interference.registry.snapshot_file import load_snapshot
 from jobs.config import load_settings
 from jobs.history.incident_search import IncidentSearch, search_windows
 from pipeline.collectors.windows.counters import to_datetime

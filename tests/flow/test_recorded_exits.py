@@ -14,8 +14,8 @@ import pytest
 
 from benchmarks.accuracy.incident_truth import read_events, score_incidents
 from benchmarks.accuracy.inputs import RECORDINGS, drop_kind, read_series
-from featurestore.incidents.history.occurrences import join_crash_loops
-from featurestore.incidents.procedure import find_incidents
+from diagnosis.incidents.history.occurrences import join_crash_loops
+from diagnosis.incidents.procedure import find_incidents
 from featurestore.records.incidents import Incident
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest

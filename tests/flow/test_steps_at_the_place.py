@@ -14,7 +14,7 @@ from featurestore.records.finding_parts import SlowRevision
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import HOUR, to_loss_table
 from featurestore.schemas import NODE_CAUSES
-from jobs.history.assessment import AssessmentOptions, assess
+from jobs.assessment import AssessmentOptions, assess
 from pipeline.records import Period
 from pipeline.schemas import CALLS, WINDOWS
 from tests.support.plan_clusters import WEB, Json, autoscaler, build_cluster, workload

@@ -13,14 +13,14 @@ import pytest
 
 from benchmarks.accuracy.inputs import run_command
 from colocation_advisor.report.selection import build_selection
+from diagnosis.incidents.procedure import find_incidents
 from diagnosis.problems.published import read_plan
 from diagnosis.team_access.namespaces import Namespace
-from featurestore.incidents.procedure import find_incidents
 from featurestore.records.findings import Findings
 from featurestore.records.problems import Alert
-from featurestore.registry.snapshot_builder import publish_snapshot
-from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
+from interference.registry.snapshot_builder import publish_snapshot
+from interference.registry.snapshot_file import load_snapshot
 from jobs.config import load_settings
 from jobs.history import findings_update
 from jobs.history.incident_search import save_incidents

@@ -14,7 +14,7 @@ from benchmarks.simulation.weeks import ARRIVAL, FIX, OUTAGE, THIRD_BURST, simul
 from colocation_advisor import analyze
 from colocation_advisor.server.metrics.findings import finding_metrics
 from dashboards.generate import documents
-from featurestore.registry.snapshot_file import load_snapshot
+from interference.registry.snapshot_file import load_snapshot
 from pipeline.formats import format_lost
 from tests.support.metrics import samples
 from tests.support.service import FakeBackend, serve_app

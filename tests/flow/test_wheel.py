@@ -20,7 +20,16 @@ from tests.support.renderers import find_program
 
 pytestmark = pytest.mark.wheel
 
-PACKAGES = ("colocation_advisor", "pipeline", "featurestore", "diagnosis", "rules", "jobs")
+PACKAGES = (
+    "colocation_advisor",
+    "pipeline",
+    "featurestore",
+    "interference",
+    "diagnosis",
+    "rules",
+    "remedies",
+    "jobs",
+)
 
 
 def run(*command: str | Path, cwd: Path, code: int = 0) -> str:
@@ -77,7 +86,7 @@ def installed(repository: Path, wheel: Path, tmp_path_factory: pytest.TempPathFa
 
 def copy_jit_cache(checkout: Path, packages: Path) -> None:
     """Copy Numba's cache for unchanged source files, which it identifies by size and modification time."""
-    for index in checkout.glob("featurestore/**/__pycache__/*.nbi"):
+    for index in checkout.glob("[fi]*/**/__pycache__/*.nbi"):
         source = index.parent.with_name(f"{index.name.partition('.')[0]}.py")
         installed_source = packages / source.relative_to(checkout)
         if installed_source.exists() and installed_source.read_bytes() == source.read_bytes():

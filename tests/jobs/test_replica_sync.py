@@ -17,10 +17,10 @@ import pytest
 
 from colocation_advisor.server.main import Worker
 from colocation_advisor.server.state.snapshot_loader import StateLoader
-from featurestore.registry import snapshot_file
 from featurestore.store import decision_spool
 from featurestore.store.database import Store
 from featurestore.store.decision_spool import Spool
+from interference.registry import snapshot_file
 from jobs.config import Settings, load_settings
 from jobs.replica_sync import Replica
 from jobs.runtime import digest_headers

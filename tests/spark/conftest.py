@@ -132,7 +132,7 @@ def _install_worker(directory: Path) -> None:
     venv.create(directory, symlinks=True)
     [packages] = directory.glob("lib/*/site-packages")
     (packages / "libraries.pth").write_text("\n".join(path for path in sys.path if path.endswith("site-packages")))
-    for name in ("featurestore", "pipeline"):
+    for name in ("interference", "featurestore", "pipeline"):
         shutil.copytree(REPOSITORY / name, packages / name)
 
 

@@ -7,8 +7,8 @@ import pytest
 
 from colocation_advisor.cli import main
 from colocation_advisor.cli.common import EXIT_BAD_INPUT
-from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
+from interference.registry.snapshot_file import load_snapshot
 from tests.support.history import ingest_history, simulate_history
 
 

@@ -11,9 +11,9 @@ import pyarrow as pa
 
 from benchmarks.accuracy.functions import CONDITIONS, import_history
 from benchmarks.simulation.openwhisk import simulate
-from featurestore.registry import models, slices
 from featurestore.schemas import DETAIL_TABLES
 from featurestore.store.database import Store
+from interference.registry import models, slices
 from jobs.config import LearnSettings, Settings, StoreSettings
 from jobs.history import learn
 from tests.spark.conftest import Cluster

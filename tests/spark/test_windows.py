@@ -7,9 +7,9 @@ from unittest import mock
 import pyarrow as pa
 import pytest
 
-from featurestore.registry import models
 from featurestore.store.database import Store
-from featurestore.training.spark import driver
+from interference.registry import models
+from interference.training.spark import driver
 from jobs.config import LearnSettings, Settings, StoreSettings
 from jobs.history import learn
 from tests.support.history import BEGIN, ingest_rows

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from featurestore.training.spark import driver, session
+from interference.training.spark import driver, session
 from pipeline.errors import PermanentError
 from tests.spark.conftest import kill_tree, start_cluster
 

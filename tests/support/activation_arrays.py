@@ -3,7 +3,7 @@
 import numpy as np
 import pyarrow as pa
 
-from featurestore.functions.features.activation_arrays import Activations
+from interference.functions.features.activation_arrays import Activations
 
 NAMES, NODES, TYPES = (pa.array([f"{prefix}{number}" for number in range(10)]) for prefix in "fnt")
 

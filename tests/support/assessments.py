@@ -1,4 +1,4 @@
-"""Take hand-written findings and incidents through the stages of `jobs.history.assessment`."""
+"""Take hand-written findings and incidents through the stages of `jobs.assessment`."""
 
 from collections.abc import Sequence
 
@@ -13,11 +13,11 @@ from diagnosis.harm.impact import Rating
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.incidents import Incident
 from featurestore.records.proofs import FixVerdict, Proof
-from jobs.history import assessment
+from jobs import assessment
 from pipeline.schemas import WINDOWS
-from rules.remedies.known_changes import describe_removal, find_remedy
-from rules.remedies.model.cluster import Cluster
-from rules.remedies.plan import add_plan, build_state
+from remedies.known_changes import describe_removal, find_remedy
+from remedies.model.cluster import Cluster
+from remedies.plan import add_plan, build_state
 
 NO_WINDOWS = WINDOWS.empty_table()
 NO_API = ClusterView().read_state

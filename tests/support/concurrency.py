@@ -5,8 +5,8 @@ from dataclasses import replace
 import numpy as np
 
 from featurestore.array_types import Floats, Ints
-from featurestore.functions.features.concurrency import ConcurrencyIntegrals
-from featurestore.functions.types import ClusterConcurrency, VictimDesign
+from interference.functions.features.concurrency import ConcurrencyIntegrals
+from interference.functions.types import ClusterConcurrency, VictimDesign
 
 #: Intervals shorter than this (microseconds) are widened to it.
 MIN_DURATION_US = 1_000

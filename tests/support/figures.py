@@ -19,7 +19,7 @@ from colocation_advisor.report.selection import build_selection
 from colocation_advisor.report.wording import format_cost
 from diagnosis.team_access.namespaces import Namespace, identify_for_victim, map_function_teams
 from featurestore.records.findings import Finding, Findings
-from featurestore.registry.snapshot_file import load_snapshot
+from interference.registry.snapshot_file import load_snapshot
 from pipeline.formats import format_duration, format_duration_change
 
 #: Both contain the whole of each recording.

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import numpy as np
 
-from featurestore.incidents.procedure import find_incidents
+from diagnosis.incidents.procedure import find_incidents
 from featurestore.records.incidents import Incident
 from pipeline.counted_resources import CONNTRACK
 from pipeline.node_timeline import NodeSeries, NodeTimeline, PodExit, PodSeries, ReportedStatus, TimelinePod

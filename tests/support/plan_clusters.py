@@ -18,7 +18,7 @@ from pipeline.errors import SourceError
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import KubeContext, Listing
 from pipeline.source_interfaces import ListObjects
-from rules.remedies.model.cluster import Cluster
+from remedies.model.cluster import Cluster
 
 WEB, HOG = "shop/deployment/web", "batch/deployment/hog"
 HOSTNAME = "kubernetes.io/hostname"

@@ -15,12 +15,12 @@ import httpx
 
 from colocation_advisor.demo.replay_environment import CLUSTER
 from featurestore.records.trials import TrialStatus
-from featurestore.registry import snapshot_builder, snapshot_file
 from featurestore.store import decisions
 from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
 from featurestore.store.decision_spool import Spool, flush_spool
 from featurestore.store.decisions import Decision
+from interference.registry import snapshot_builder, snapshot_file
 from jobs.trial.trial_store import StoredTrial, delete_trial, put_result, put_trial
 from tests.support.processes import terminate_process
 from tests.support.sample_trials import halted_status, sample_result, sample_status

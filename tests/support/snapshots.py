@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from featurestore.records.verdicts import Reason
 from featurestore.snapshot import TABLES, Snapshot
-from featurestore.verdict_rules import PairChecks, decide
+from interference.verdict_rules import PairChecks, decide
 
 EMPTY_TABLES = {name: schema.empty_table() for name, schema in TABLES.items()}
 

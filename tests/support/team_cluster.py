@@ -10,10 +10,10 @@ import pyarrow as pa
 
 from diagnosis.findings.acceptance import ANNOTATION
 from diagnosis.findings.ranking import build_findings
+from diagnosis.incidents.history.loss import tabulate_loss
 from diagnosis.problems.alerts import AlertOptions
 from diagnosis.problems.published import encode_plan, read_evidence
 from diagnosis.team_access.namespaces import map_function_teams
-from featurestore.incidents.history.loss import tabulate_loss
 from featurestore.records.findings import OvercommittedNode, SlowReplica, Unexplained
 from featurestore.records.incidents import (
     Disruption,

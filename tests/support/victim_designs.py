@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from featurestore.functions.types import VictimDesign
+from interference.functions.types import VictimDesign
 
 
 def make_design(execution, exposure, *, victim=0, start=None, cold=None, node=None, node_type=None, **fields):

@@ -15,8 +15,8 @@ from typing import Any
 import httpx
 import yaml
 
-from featurestore.registry import snapshot_file
 from featurestore.snapshot import Snapshot
+from interference.registry import snapshot_file
 from pipeline.collectors import workflows
 from tests.support.certificate import make_certificate
 from tests.support.cluster import Cluster

@@ -7,10 +7,10 @@ import pandas as pd
 import pyarrow as pa
 
 from featurestore.array_types import Floats
-from featurestore.windows.panel.exposure import Activity
-from featurestore.windows.panel.panel import Panel, build_panel
-from featurestore.windows.pooling.latency_evidence import COMPARISONS
-from featurestore.windows.types import RESOURCES, Neighbours, Part, WindowDesign
+from interference.windows.panel.exposure import Activity
+from interference.windows.panel.panel import Panel, build_panel
+from interference.windows.pooling.latency_evidence import COMPARISONS
+from interference.windows.types import RESOURCES, Neighbours, Part, WindowDesign
 
 WINDOW_S = 300
 Rows = list[dict[str, Any]]

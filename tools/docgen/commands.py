@@ -18,7 +18,7 @@ from colocation_advisor.report.tables import DECISION_SCHEMA, TABLE_SPECS
 from colocation_advisor.scanner.output_files import CSV_COLUMNS
 from featurestore.records.findings import Findings
 from featurestore.records.trials import Trial, TrialResult, TrialStatus
-from featurestore.training.report import TrainingReport
+from interference.training.report import TrainingReport
 from jobs.history import collect as collection
 from jobs.history import importing, model_selection
 from jobs.streams import lifecycle, status

@@ -2,12 +2,12 @@
 
 from collections.abc import Iterable
 
-from featurestore.incidents import victims
-from featurestore.incidents.shortages import detection
-from featurestore.profiles.side_classifier import MIN_CONFIDENCE
+from diagnosis.incidents import victims
+from diagnosis.incidents.shortages import detection
 from featurestore.records.impact import IMPACT, Spell
 from featurestore.records.interference_classes import MIN_SCORE
 from featurestore.records.verdicts import THRESHOLDS
+from interference.profiles.side_classifier import MIN_CONFIDENCE
 from pipeline.formats import format_duration, format_share
 
 

@@ -25,7 +25,7 @@ from featurestore.features.exposure import Exposure, sweep_exposure
 from featurestore.microseconds import HOUR_US
 from featurestore.schemas import FACTORS
 from featurestore.snapshot import TABLES, Snapshot
-from featurestore.training.engines.base import TrainingResult
+from interference.training.engines.base import TrainingResult
 from pipeline.errors import BadInput
 from pipeline.formats import format_minute
 from pipeline.records import Period

@@ -13,7 +13,7 @@ from featurestore.snapshot import Snapshot
 from jobs.config.cluster_names import require_known_cluster
 from jobs.runtime.litestar_setup import HttpRequest, as_problem, read_query, with_query
 from pipeline.errors import BadInput, SourceError
-from rules.remedies.delivery.commands import remove_kubeconfig
+from remedies.delivery.commands import remove_kubeconfig
 
 #: Takes the snapshot, victim, aggressor, cluster and node type, and returns one explanation per cluster. It raises
 #: `SourceError` if the store cannot be read.

@@ -19,8 +19,8 @@ import structlog
 from colocation_advisor.server.metrics.pipeline_health import SnapshotLoadStatus
 from colocation_advisor.server.schemas import Readiness
 from colocation_advisor.server.state.cluster_cache import ClusterCache
-from featurestore.registry.snapshot_file import load_last_copy, load_snapshot
 from featurestore.snapshot import NEVER, Snapshot, empty_snapshot
+from interference.registry.snapshot_file import load_last_copy, load_snapshot
 from jobs.runtime.periodic import FileSignature, PeriodicTask, file_signature
 from pipeline.errors import BadInput
 

@@ -23,7 +23,7 @@ from colocation_advisor.server.ui.listing import (
 )
 from colocation_advisor.server.ui.parts import note, panel
 from diagnosis.findings.short_names import omit_kinds
-from featurestore.incidents.history.occurrences import group_repeats
+from diagnosis.incidents.history.occurrences import group_repeats
 from featurestore.records.incidents import Incident, rank_harm
 from pipeline.formats import capitalize
 from pipeline.times import format_time

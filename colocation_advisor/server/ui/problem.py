@@ -33,11 +33,11 @@ from colocation_advisor.server.ui.parts import (
     render_workload_usage,
 )
 from diagnosis.findings.acceptance import identify_acceptance, index_acceptances, list_annotation_errors
+from diagnosis.incidents.history.occurrences import group_repeats
 from diagnosis.problems.grouping import list_problems
 from diagnosis.problems.published import read_incidents, read_plan, read_plots
 from diagnosis.problems.titles import name_cause
 from diagnosis.team_access.namespaces import disguise, list_team_ids
-from featurestore.incidents.history.occurrences import group_repeats
 from featurestore.records.causes import CAUSES, Cause
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Finding, Findings, NodeFinding, NoisyNeighbour, Subject

@@ -18,14 +18,14 @@ from jobs.trial.assignment import TrialIndex
 from jobs.trial.lifecycle import describe_halt
 from pipeline.errors import BadInput
 from pipeline.objects import pod_from_mapping
+from remedies.outlook.release import Release, check_release
+from remedies.outlook.turn import Member
 from rules.disks.volume_requests import PodVolumes
 from rules.framework.advice import Reason
 from rules.framework.request import Request
 from rules.framework.result_combination import SparseScores
 from rules.framework.score_scaling import to_display_score
 from rules.hpa.plugin import ConsumerIndex
-from rules.outlook.release import Release, check_release
-from rules.outlook.turn import Member
 from rules.plugins.added_time import score_added_time
 from rules.recommend import Evaluation, Recommendation, evaluate, is_stale
 from rules.request_builder import build_request

@@ -14,7 +14,7 @@ import typer
 from colocation_advisor.cli import main
 from colocation_advisor.cli.help_examples import EXAMPLES, walk_commands
 from colocation_advisor.cli.main import app
-from featurestore.registry.snapshot_file import write_snapshot
+from interference.registry.snapshot_file import write_snapshot
 from tests.support.sample_findings import build_snapshot
 
 COMMANDS = dict(walk_commands(typer.main.get_command(app)))

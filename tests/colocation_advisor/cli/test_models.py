@@ -11,12 +11,12 @@ import pyarrow as pa
 import pytest
 
 from colocation_advisor.cli import main
-from featurestore.registry import models, snapshot_file
-from featurestore.registry.models import Model
 from featurestore.store import queries
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.training.engines.output_tables import table_schema
+from interference.registry import models, snapshot_file
+from interference.registry.models import Model
+from interference.training.engines.output_tables import table_schema
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
 from tests.support.history import BEGIN, ingest_rows

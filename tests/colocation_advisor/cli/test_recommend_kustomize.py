@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from colocation_advisor.cli import main
-from featurestore.registry import snapshot_file
+from interference.registry import snapshot_file
 from tests.support.renderers import find_program
 from tests.support.scenarios import Scenario, node
 from tests.support.scheduler_oracle import PREFERRED, REQUIRED

@@ -11,9 +11,9 @@ import pytest
 from duckdb import DuckDBPyConnection
 
 from colocation_advisor.doctor import check_runner
-from featurestore.registry import snapshot_file
 from featurestore.store import queries
 from featurestore.store.database import Store
+from interference.registry import snapshot_file
 from jobs.config import ClusterSettings, ReplicaSettings, Settings
 from jobs.history import importing
 from pipeline.errors import CorruptFileError

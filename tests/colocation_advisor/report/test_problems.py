@@ -18,9 +18,9 @@ from colocation_advisor.report.plan_outline import format_gain, outline_action_p
 from colocation_advisor.report.problems import outline_problems
 from colocation_advisor.report.terminal import render_summary
 from diagnosis.findings.ranking import Evidence, build_findings
+from diagnosis.incidents.history.loss import tabulate_loss
 from diagnosis.problems.grouping import add_problems, list_problems
 from diagnosis.problems.published import judge_evidence
-from featurestore.incidents.history.loss import tabulate_loss
 from featurestore.records.causes import IncidentCause
 from featurestore.records.finding_parts import (
     Action,
@@ -48,7 +48,7 @@ from featurestore.records.verdicts import Signal
 from featurestore.schemas import NODE_CAUSES
 from pipeline.records import Period
 from pipeline.times import format_time
-from rules.remedies.plan import add_plan
+from remedies.plan import add_plan
 from tests.support.sample_findings import UNTIL
 from tests.support.sample_incidents import build_kill
 

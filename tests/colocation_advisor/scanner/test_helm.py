@@ -15,11 +15,11 @@ from colocation_advisor.scanner.output_files import write_patches
 from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Findings
 from pipeline.errors import BadInput
-from rules.remedies.delivery.helm_values import ANNOTATIONS, Setting
-from rules.remedies.model.cluster import Cluster
-from rules.remedies.model.scores import PREFERRED
-from rules.remedies.plan import add_plan
-from rules.remedies.state import Blocked
+from remedies.delivery.helm_values import ANNOTATIONS, Setting
+from remedies.model.cluster import Cluster
+from remedies.model.scores import PREFERRED
+from remedies.plan import add_plan
+from remedies.state import Blocked
 from tests.support.assessments import list_incident_findings
 from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, edited, workload
 from tests.support.renderers import find_program

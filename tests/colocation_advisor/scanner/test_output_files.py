@@ -10,7 +10,7 @@ from colocation_advisor.scanner.output_files import locate_proposals, patch_file
 from colocation_advisor.scanner.result import ScanResult
 from diagnosis.problems.grouping import add_problems
 from featurestore.records.findings import Findings, OwnLoad
-from rules.remedies.plan import add_plan
+from remedies.plan import add_plan
 from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, container, edited, find_hog, workload
 
 

@@ -252,7 +252,7 @@ def _assert_one_finding(findings: Findings, aggressor: str = ENCODER) -> None:
 def test_a_large_history_is_fitted_by_day_and_cached(scan: Scan, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("colocation_advisor.scanner.analysis._MAX_POD_DAYS", 0)
     _assert_one_finding(scan("plain").findings)
-    monkeypatch.setattr("featurestore.training.window_slices.fit_panel", None)
+    monkeypatch.setattr("interference.training.window_slices.fit_panel", None)
     _assert_one_finding(scan("plain").findings)
 
 

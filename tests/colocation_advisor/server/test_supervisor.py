@@ -11,9 +11,9 @@ from pathlib import Path
 import httpx
 import pytest
 
-from featurestore.registry import snapshot_file
 from featurestore.store import decision_spool
 from featurestore.store.database import Store
+from interference.registry import snapshot_file
 from tests.support import kube_objects
 from tests.support.kube_server import serving
 from tests.support.processes import is_alive

@@ -15,9 +15,9 @@ import kubernetes_validate
 import pytest
 
 from colocation_advisor.server.main import Worker
-from featurestore.registry import snapshot_file
 from featurestore.store import decision_spool
 from featurestore.store.database import Store
+from interference.registry import snapshot_file
 from jobs.config import Settings, served_cluster_name
 from pipeline.errors import BadInput
 from tests.support.kube_server import KubeServer, serving

@@ -15,7 +15,7 @@ from featurestore.records.finding_parts import BaselineCheck
 from featurestore.records.findings import CpuLimit, Findings, MemoryLimit, NoisyNeighbour, OvercommittedNode, SlowNode
 from featurestore.records.hourly_loss import HOUR
 from featurestore.records.incidents import Disruption, HarmKind, IncidentVictim
-from jobs.history.assessment import AssessmentOptions, assess
+from jobs.assessment import AssessmentOptions, assess
 from pipeline.records import Period
 from tests.support import assessments
 from tests.support.history import BEGIN

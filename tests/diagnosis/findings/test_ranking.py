@@ -8,7 +8,7 @@ import pytest
 from diagnosis.findings.ranking import NO_CALLS_NOTE, build_findings, shorten_names
 from diagnosis.problems.published import rank_model, read_evidence
 from featurestore.records.findings import OwnLoad
-from rules.remedies.plan import add_plan
+from remedies.plan import add_plan
 from tests.support.minute_loss import MinuteLoss
 from tests.support.sample_findings import (
     BACKUP,

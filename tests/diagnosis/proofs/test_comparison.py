@@ -14,16 +14,16 @@ from diagnosis.findings.ranking import Evidence, shorten_names
 from diagnosis.findings.status import Case, add_status
 from diagnosis.harm.course import Course
 from diagnosis.harm.impact import Rating
+from diagnosis.harm.traffic import Measurements
 from diagnosis.problems.grouping import add_problems, list_problems
 from diagnosis.proofs.changes import find_changes, select_changes
 from diagnosis.proofs.selection import FixTests
-from featurestore.loss.traffic import Measurements
 from featurestore.records.finding_parts import Action, ActionKind, FindingState, Harm, Severity
 from featurestore.records.findings import CpuLimit, Dependency, Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import HOURLY_LOSS
 from featurestore.records.incidents import HarmKind, Incident, IncidentConsumer, IncidentVictim, SharedResource
 from featurestore.records.proofs import ChangeKind, FixVerdict, KnownChange, Proof
-from jobs.history.assessment import AssessmentOptions, assess
+from jobs.assessment import AssessmentOptions, assess
 from pipeline.records import Period
 from tests.support.assessments import NO_API, list_incident_findings
 from tests.support.history import BEGIN

@@ -27,7 +27,7 @@ from featurestore.records.proofs import (
 from featurestore.records.verdicts import Signal
 from featurestore.snapshot import Snapshot
 from pipeline.inventory import Exporter, Inventory
-from rules.remedies.safety import CONSENT_ANNOTATION
+from remedies.safety import CONSENT_ANNOTATION
 from tests.support.sample_findings import UNTIL, WEB, hour_row, loss_row, pair, wait_row
 from tests.support.sample_incidents import build_kill, incident_row
 from tests.support.snapshots import snapshot

@@ -4,8 +4,8 @@ import math
 
 import pytest
 
-from featurestore.registry.snapshot_builder import build_snapshot
 from featurestore.store.database import Store
+from interference.registry.snapshot_builder import build_snapshot
 from tests.support.stores import NOON, minutes, put
 
 pytestmark = pytest.mark.slow

@@ -7,12 +7,12 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from featurestore.registry import models
 from featurestore.store import decision_spool as store_spool
 from featurestore.store import decisions, queries
 from featurestore.store.database import Store
 from featurestore.store.decision_spool import Spool
 from featurestore.store.decisions import Decision
+from interference.registry import models
 from pipeline.collectors.kubernetes_helpers import rows_to_table
 from pipeline.collectors.placements import placement_row
 from pipeline.function_names import FunctionIndex

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from featurestore.registry import snapshot_builder
 from featurestore.store import queries
 from featurestore.store import regions as stored
 from featurestore.store.database import Store
 from featurestore.store.ingest import IngestResult, ingest
+from interference.registry import snapshot_builder
 from pipeline.collectors import regions
 from pipeline.records import Rejection
 from tests.pipeline.collectors.test_regions_collector import STATUS, listing, resource

@@ -10,10 +10,10 @@ import yaml
 
 from colocation_advisor.cli import main
 from colocation_advisor.report.recommendation import evaluate_manifest
-from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.snapshot import TABLES as SNAPSHOT_TABLES
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
+from interference.registry.snapshot_builder import publish_snapshot
 from jobs.config import Settings, StoreSettings
 from jobs.disks.inputs import inventory_from_snapshot, read_pods, with_objects
 from jobs.runtime.manifest_pods import read_manifests

@@ -10,8 +10,8 @@ import pytest
 
 from diagnosis.problems.published import NO_PLAN_NOTE, read_findings
 from featurestore.records.findings import Findings, SlowRollout
-from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
+from interference.registry.snapshot_file import load_snapshot
 from jobs.config import Settings, client_factories
 from jobs.history.findings_update import assess_and_publish
 from jobs.history.learn import run_training

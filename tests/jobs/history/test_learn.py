@@ -12,10 +12,10 @@ import pytest
 from colocation_advisor.cli import main
 from colocation_advisor.doctor import check_runner
 from colocation_advisor.report.pair_evidence import explain
-from featurestore.registry import models, snapshot_file
 from featurestore.store import queries, regions, training_data
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
+from interference.registry import models, snapshot_file
 from jobs.config import Settings, StoreSettings
 from jobs.history import learn
 from jobs.history import model_selection as jobs_models

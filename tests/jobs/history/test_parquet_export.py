@@ -17,7 +17,7 @@ from colocation_advisor.cli import main
 from featurestore.schemas import EXPORT_TABLES
 from featurestore.store import training_data
 from featurestore.store.database import Store
-from featurestore.training.function_training import read_declarations
+from interference.training.function_training import read_declarations
 from jobs.history.parquet_export import export_parquet
 from pipeline.errors import BadInput
 from pipeline.hive_partitions import NULL_PARTITION

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from featurestore.registry import snapshot_file
 from featurestore.store.database import Store
 from featurestore.store.queries import list_stored_clusters
+from interference.registry import snapshot_file
 from jobs.config import ClusterSettings, Settings
 from jobs.history import importing, learn
 from pipeline.errors import BadInput

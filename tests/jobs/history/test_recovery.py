@@ -22,12 +22,12 @@ import pytest
 from colocation_advisor.cli.common import read_snapshot
 from colocation_advisor.cli.main import main
 from colocation_advisor.doctor import storage
-from featurestore.registry import slices
-from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store import control_store, decision_spool, queries, recovery
 from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
 from featurestore.store.decisions import Decision
+from interference.registry import slices
+from interference.registry.snapshot_file import load_snapshot
 from jobs.config import Settings, StoreSettings
 from jobs.history import learn
 from jobs.history.backup import restore_backup, write_backup

@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from colocation_advisor.cli import main
-from featurestore.registry import snapshot_file
+from interference.registry import snapshot_file
 from jobs.config import load_settings
 from jobs.scheduler import republish
 from tests.support.kube_objects import node

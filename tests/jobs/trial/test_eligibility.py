@@ -10,7 +10,7 @@ import pytest
 from colocation_advisor.cli.main import main
 from colocation_advisor.doctor.storage import check_files
 from featurestore.records.trials import Trial
-from featurestore.registry import snapshot_file
+from interference.registry import snapshot_file
 from jobs.config import Settings
 from jobs.trial.eligibility import check_eligibility
 from tests.support.sample_snapshot import AGGRESSOR, VICTIM, make_sample_snapshot, placement_row

@@ -15,10 +15,10 @@ from colocation_advisor.doctor import storage
 from colocation_advisor.server.auth import Token
 from colocation_advisor.server.main import Worker
 from featurestore.records.trials import Trial, TrialResult
-from featurestore.registry import snapshot_file
-from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store.control_store import ControlStore, dump_control_store, restore_control_store
 from featurestore.store.database import Store
+from interference.registry import snapshot_file
+from interference.registry.snapshot_builder import publish_snapshot
 from jobs.config import Settings, load_settings
 from jobs.history import learn
 from jobs.trial.assignment import draw_enrolment
@@ -212,7 +212,7 @@ def test_failing_analysis_does_not_affect_other_trials(colocate: Colocate, monke
             raise ZeroDivisionError
         return TrialResult(at=now, verdict="slower", reason="Advised pods are slower.")
 
-    monkeypatch.setattr("featurestore.trial.analysis.analyze_trial", analyze)
+    monkeypatch.setattr("interference.trial.analysis.analyze_trial", analyze)
     for namespace in ("a", "b"):
         colocate(f"trial start --namespace {namespace}")
     assert main(["trial", "status"]) == 3

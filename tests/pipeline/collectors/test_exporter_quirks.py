@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from featurestore.incidents.procedure import find_incidents
+from diagnosis.incidents.procedure import find_incidents
 from pipeline.collectors.windows.collector import collect_windows
 from pipeline.collectors.windows.counters import Grid
 from pipeline.collectors.windows.pod_history import KnownCluster

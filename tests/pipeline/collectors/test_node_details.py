@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from featurestore.incidents.procedure import find_incidents
+from diagnosis.incidents.procedure import find_incidents
 from pipeline.collectors.windows.counters import Grid
 from pipeline.node_timeline import NodeSeries as N
 from pipeline.node_timeline import PodSeries as P

@@ -10,8 +10,8 @@ import pytest
 from colocation_advisor.demo.fake_servers import serve_json, write_kubeconfig
 from colocation_advisor.scanner import history
 from colocation_advisor.scanner.options import ScanOptions
-from featurestore.incidents.history.occurrences import join_crash_loops
-from featurestore.incidents.procedure import find_incidents
+from diagnosis.incidents.history.occurrences import join_crash_loops
+from diagnosis.incidents.procedure import find_incidents
 from featurestore.records.incidents import Incident
 from pipeline.collectors.incidents.pod_exits import merge_exits
 from pipeline.collectors.windows.counters import Grid, to_datetime

@@ -12,9 +12,9 @@ import jsonpatch
 import pytest
 
 from colocation_advisor.server.main import Worker
-from featurestore.registry import snapshot_file
 from featurestore.store import control_store
 from featurestore.store.control_store import ControlStore
+from interference.registry import snapshot_file
 from jobs.config import Settings
 from jobs.streams.hosts.job_service import load_host_rules
 from tests.support.sample_snapshot import make_sample_snapshot, node_row

@@ -10,11 +10,11 @@ import msgspec
 import pytest
 
 from colocation_advisor.server.auth import Token
-from featurestore.registry import snapshot_file
 from featurestore.store import control_store as store_control
 from featurestore.store import decision_spool
 from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
+from interference.registry import snapshot_file
 from jobs.config import StoreSettings
 from tests.featurestore.store.test_decision_spool import decision
 from tests.support.service import AT, FakeBackend, encode_json, review, serve_app

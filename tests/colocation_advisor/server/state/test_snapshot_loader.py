@@ -12,8 +12,8 @@ import pyarrow as pa
 import pytest
 
 from colocation_advisor.server.state.snapshot_loader import UNREADABLE, StateLoader
-from featurestore.registry import snapshot_file
 from featurestore.snapshot import TABLES, Snapshot, empty_snapshot
+from interference.registry import snapshot_file
 from tests.support.logs import capture_logs
 from tests.support.service import AT
 from tests.support.waiting import wait_until

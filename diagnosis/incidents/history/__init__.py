@@ -1,0 +1,1 @@
+"""Finished incidents over time: their repeats and their loss."""

@@ -1,1 +1,0 @@
-"""Finished incidents over time: their repeats, their loss, and the windows that they claim."""

@@ -1,0 +1,172 @@
+"""Pool the summaries of slices, and turn the result into a model's tables.
+
+Evidence is pooled over all slices (see `interference.functions.pooling`). The descriptive tables, such as profiles
+and latencies, cover only recent slices. Their quantiles are means of the slices' quantiles, weighted by activations.
+"""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from featurestore.arrow_conversion import decode_dictionaries, from_floats, to_codes, to_floats
+from featurestore.schemas import EXPORT_TABLES
+from interference.functions import diagnostic_tables
+from interference.functions.estimator import InterferenceModel
+from interference.functions.pooling import pool_evidence
+from interference.functions.types import EstimatorOptions, SparseFit
+from interference.profiles import function_profiles
+from interference.training.engines import output_tables
+from interference.training.engines.base import SliceSummary, TrainingResult
+from interference.training.engines.cluster_traits import estimate_full_nodes, pool_traits, related_codes
+
+#: The key columns of the descriptive tables. Each table also has the column ``activations``.
+TABLE_KEYS: Mapping[str, tuple[str, ...]] = {
+    "function_stats": ("function", "node_type"),
+    "profiles": ("function", "node_type"),
+    "latencies": ("function", "node_type", "node"),
+    "co_runner_sets": ("function", "node_type", "node", "co_runner_set"),
+}
+#: The entries of the attribution of which the largest value counts. All others are added up.
+_MAXIMA = ("skew_max_ms", "skew_median_ms")
+#: Pairs are only suspected if more than this share of the evidence may come from full nodes of unknown capacity.
+_MAX_UNEXPLAINED_SHARE = 0.25
+
+
+@dataclass(frozen=True, slots=True)
+class Declarations:
+    """The inputs of a model that belong to no slice.
+
+    Attributes:
+        declared: Resource profiles declared in imported files.
+        workflows: Workflow documents.
+        nodes: Node specifications, for their capacity.
+    """
+
+    declared: pa.Table = field(default_factory=EXPORT_TABLES["declared"].empty_table)
+    workflows: pa.Table = field(default_factory=EXPORT_TABLES["workflows"].empty_table)
+    nodes: pa.Table = field(default_factory=EXPORT_TABLES["nodes"].empty_table)
+
+
+def keep_evidence(summary: SliceSummary) -> SliceSummary:
+    """Return a summary without the descriptive tables and counts, which only recent slices contribute."""
+    return replace(summary, counts={}, attribution={}, peak_usage=SliceSummary().peak_usage, tables={})
+
+
+def keep_description(summary: SliceSummary) -> SliceSummary:
+    """Return a summary without the regressions."""
+    return replace(summary, evidence=SliceSummary().evidence)
+
+
+def pool_slices(old: SliceSummary, new: SliceSummary, options: EstimatorOptions) -> SliceSummary:
+    """Add a newer slice to the summary so far."""
+    tables = {**old.tables, **new.tables}
+    for name in TABLE_KEYS.keys() & old.tables.keys() & new.tables.keys():
+        tables[name] = _average_tables(old.tables[name], new.tables[name], TABLE_KEYS[name])
+    if "co_runner_sets" in tables:
+        tables["co_runner_sets"] = output_tables.keep_most_frequent(tables["co_runner_sets"])
+    attribution = dict(old.attribution)
+    for name, value in new.attribution.items():
+        attribution[name] = (max if name in _MAXIMA else sum)([attribution.get(name, 0.0), value])
+    return SliceSummary(
+        evidence=pool_evidence(old.evidence, new.evidence, options),
+        traits=pool_traits(old.traits, new.traits),
+        first_start=old.first_start or new.first_start,
+        last_end=new.last_end or old.last_end,
+        counts=Counter(old.counts) + Counter(new.counts),
+        attribution=attribution,
+        peak_usage=tuple(map(max, old.peak_usage, new.peak_usage)),
+        tables=tables,
+    )
+
+
+def _average_tables(old: pa.Table, new: pa.Table, keys: Sequence[str]) -> pa.Table:
+    """Merge the rows with equal keys. Means are weighted by ``activations`` and ignore missing values."""
+    rows = decode_dictionaries(pa.concat_tables([old, new]))
+    weight = to_floats(rows["activations"])
+    terms = {}
+    means = [name for name in rows.column_names if name not in (*keys, "activations")]
+    for name in means:
+        values = to_floats(rows[name])
+        terms[name] = np.nan_to_num(values) * weight
+        terms[f"{name} weight"] = np.isfinite(values) * weight
+    terms["activations"] = rows["activations"]
+    groups = pa.table({**{name: rows[name] for name in keys}, **terms}).group_by(keys, use_threads=False)
+    sums = groups.aggregate([(name, "sum") for name in terms])
+    columns = {name.removesuffix("_sum"): sums[name] for name in sums.column_names}
+    for name in means:
+        total = to_floats(columns[f"{name} weight"])
+        columns[name] = from_floats(to_floats(columns[name]) / np.where(total > 0, total, np.nan))
+    return pa.table({name: columns[name] for name in old.column_names}).cast(old.schema)
+
+
+def build_model(summary: SliceSummary, declarations: Declarations, options: EstimatorOptions) -> TrainingResult:
+    """Decide which pairs interfere, estimate each function's sensitivity and pressure, and rate its usage."""
+    evidence = summary.evidence
+    tables = {**output_tables.empty_slice_tables(), **summary.tables}
+    names = evidence.functions
+    fits = evidence.fits
+    functions = pa.array(names, pa.string())
+    node_types = pa.array(evidence.node_types, pa.string())
+    traits = summary.traits
+    stats = {
+        (row["function"], row["node_type"]): (row["activations"], row["p50_ms"], row["p95_ms"])
+        for row in tables["function_stats"].to_pylist()
+    }
+    measured = output_tables.read_profile_table(tables["profiles"], functions, node_types)
+    capacity = function_profiles.node_capacity(declarations.nodes, np.array(summary.peak_usage), node_types)
+    measured = replace(measured, share=measured.p50 / capacity[measured.node_type + 1])
+
+    may_be_full = traits.unexplained_rows > _MAX_UNEXPLAINED_SHARE * sum(fit.rows for fit in fits)
+    model = InterferenceModel(options, related_codes(traits, functions), may_be_full=may_be_full)
+    model.combine(fits)
+    pair_table = model.predict()
+    pairs = output_tables.build_pair_table(pair_table, evidence)
+
+    declared = _drop_bare_classes(declarations.declared)
+    declared_share = function_profiles.read_declared_amounts(declared) / capacity[0]
+    is_measured = np.isin(to_codes(declared["function"], functions), measured.function)
+    shares = np.vstack([measured.share[measured.node_type < 0], declared_share[~is_measured]])
+    limits = function_profiles.fit_level_thresholds(shares)
+    levels = function_profiles.read_declared_levels(declarations.workflows, names)
+    function_table = output_tables.build_function_table(
+        names, evidence.node_types, stats, measured, declared, declared_share, levels, limits
+    )
+    metrics = {
+        **{name: summary.counts.get(name, 0) for name in ("activations", "composites", "placed", "training_rows")},
+        **_fit_metrics(names, [fit for fit in fits if (names[fit.victim], "") in stats]),
+        "attribution": dict(summary.attribution),
+        "pairs": count_statuses(pairs),
+        "class_limits": dict(zip(function_profiles.RESOURCES, limits.tolist(), strict=True)),
+        "disagreements": function_profiles.find_declared_mismatches(functions, measured, limits, levels),
+        "capacity": dict(traits.capacity),
+        "demand": dict(traits.demand),
+        "may_be_full": may_be_full,
+        "full_nodes": estimate_full_nodes(traits, tables["concurrency"], tables["latencies"]),
+    }
+    published = {name: tables[name] for name in ("latencies", "concurrency", "co_runner_sets")}
+    details = diagnostic_tables.build_fit_tables(functions, node_types, fits, pair_table, model.factors_)
+    return TrainingResult({"pairs": pairs, "functions": function_table, **published}, metrics, details=details)
+
+
+def _drop_bare_classes(declared: pa.Table) -> pa.Table:
+    """Drop the rows that name a class and no usage, and so are no resource profiles."""
+    has_usage = np.isfinite(function_profiles.read_declared_amounts(declared)).any(axis=1)
+    return declared.filter(has_usage | declared["interference_class"].is_null().to_numpy())
+
+
+def count_statuses(pairs: pa.Table) -> dict[str, int]:
+    """Return the number of pairs with each status."""
+    return dict(Counter(pairs["status"].cast(pa.string()).to_pylist()))
+
+
+def _fit_metrics(names: Sequence[str], fits: Sequence[SparseFit]) -> dict[str, Any]:
+    """Count the functions and those that could not be fitted, by reason, and list the drift of the others."""
+    return {
+        "functions": len(fits),
+        "unfitted": dict(Counter(fit.reason for fit in fits if fit.reason)),
+        "drift": {names[fit.victim]: round(fit.drift, 3) for fit in fits if np.isfinite(fit.drift)},
+    }

@@ -1,0 +1,172 @@
+"""The training sequence: fit, validate, save, publish.
+
+A run trains on activations (`function_training`), on latency and usage windows (`window_training`), or on both, and
+saves one model. The database is only open for short transactions. Fitting works on a copy of the data, so collectors
+and other training runs can use the store in the meantime.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from time import monotonic
+
+from duckdb import DuckDBPyConnection
+
+from featurestore.microseconds import from_micros
+from featurestore.snapshot import OUT_OF_TIME, Snapshot
+from featurestore.store import profile_history, queries, training_data
+from featurestore.store.database import Store
+from interference.profiles.interference_profiles import build_interference_profiles
+from interference.registry import models
+from interference.registry.models import Model
+from interference.registry.snapshot_builder import publish_snapshot
+from interference.training import window_training
+from interference.training.acceptance import EMPTY, HeldBack, check_new_model, check_newest_model
+from interference.training.config import TrainingConfig
+from interference.training.engines.base import Engine, Progress, SliceSummary, TrainingResult, no_progress
+from interference.training.engines.slice_pooling import Declarations, build_model
+from interference.training.function_training import train_functions
+from interference.training.loss_update import update_loss
+from interference.training.report import OUT_OF_TIME_MESSAGE, TrainingReport, build_report
+from interference.training.window_training import WINDOWS_METRIC
+from pipeline.records import Period
+
+
+@dataclass(frozen=True, slots=True)
+class Trainer:
+    """Trains the model of one cluster.
+
+    Attributes:
+        store: The store that holds the history, the slices and the models.
+        config: Training settings.
+        cluster: The cluster to train.
+        now: Returns the current time.
+        engine: Computes the fits.
+        progress: Called with the completed and total work of the fits.
+        publish: Publishes the snapshot once the model is saved. By default, it has no findings and no plan.
+            It gets the time from which the windows are new, or None if they have been fitted.
+    """
+
+    store: Store
+    config: TrainingConfig
+    cluster: str
+    now: Callable[[], datetime]
+    engine: Engine
+    progress: Progress = no_progress
+    publish: Callable[[datetime | None], Snapshot] | None = None
+
+    def train(self, *, full: bool = False, deadline: float | None = None) -> TrainingReport:
+        """Train on the cluster's new data, save the model and publish the snapshot.
+
+        No model is saved if nothing changed.
+
+        Args:
+            full: Fit all stored data again, even if it has not changed.
+            deadline: When the run should be over, on the clock of `time.monotonic`. The fits of activations stop
+                early enough to publish, and the next run continues them.
+
+        Raises:
+            BadInput: If the store, the directory of the slices or the snapshot cannot be written.
+        """
+        started = self.now()
+        started_s = monotonic()  # With `schedule.as_of`, `now` stands still.
+        previous = self.store.read(lambda con: models.get_newest_model(con, self.cluster))
+        windows = window_training.train_windows(
+            self.store, self.cluster, started, self.config, self.engine, self.progress, previous, full=full
+        )
+        periods = [Period(*map(from_micros, windows.period))] if windows.metrics else []
+        if windows.tables and not self.store.read(lambda con: training_data.has_function_data(con, self.cluster)):
+            empty = build_model(SliceSummary(), Declarations(), self.config.engine_options().estimation)
+            result = replace(empty, changed=False)
+            reason = ""
+        else:
+            result, reason = train_functions(
+                self.store,
+                self.cluster,
+                started,
+                self.config,
+                self.engine,
+                self.progress,
+                previous,
+                full=full,
+                clock=self.now,
+                deadline=deadline,
+            )
+            periods.append(
+                self.store.read(
+                    lambda con: training_data.choose_period(con, self.cluster, started, self.config.period)
+                )
+            )
+        result = window_training.combine_results(result, windows)
+        if windows.reason or (result.changed and "interference_profiles" not in result.details):
+            imported = self.store.read(lambda con: training_data.read_imported_classes(con, self.cluster))
+            result = _add_interference_profiles(result, imported)
+        finished = self.now()
+        duration = timedelta(seconds=monotonic() - started_s)
+
+        held_back = self._validate(result)
+        model = Model(
+            model=f"{started.astimezone(UTC):%Y%m%dT%H%M%S}{started.microsecond // 1000:03d}Z",
+            cluster=self.cluster,
+            created=started,
+            period_start=min(period.since for period in periods),
+            period_end=max(period.until for period in periods),
+            code_version=self.config.code_version,
+            reason=reason or windows.reason,
+            active=not held_back.reason,
+            metrics=result.metrics,
+        )
+        self._save(result, model, held_back, finished)
+        if active := self.store.read(lambda con: models.get_active_model(con, self.cluster)):
+            update_loss(self.store, active, self.config.read_claims)
+        if self.publish and (result.changed or not windows.is_postponed):
+            snapshot = self.publish(finished if windows.is_postponed else None)
+        else:  # The collections have assessed all that is new.
+            snapshot = publish_snapshot(self.store, self.config.snapshot_path, finished)
+        current_model = model if result.changed else previous or model
+        return build_report(result, current_model, held_back, snapshot.version, duration)
+
+    def _validate(self, result: TrainingResult) -> HeldBack:
+        if not result.changed:
+            return self.store.read(lambda con: check_newest_model(con, self.cluster))
+        has_pairs = result.tables["pairs"].num_rows > 0
+        return self.store.read(lambda con: check_new_model(con, self.cluster, has_pairs=has_pairs))
+
+    def _save(self, result: TrainingResult, model: Model, held_back: HeldBack, finished: datetime) -> None:
+        """Save the model and a run record in one transaction."""
+        job_run = queries.JobRun(
+            self.cluster,
+            "learn",
+            model.created,
+            finished,
+            int(result.metrics["activations"]) + result.metrics[WINDOWS_METRIC].get("rows", 0),
+            outcome="partial" if held_back.reason == EMPTY else "ok",
+            reason=held_back.reason,
+            message=held_back.message,
+        )
+        if result.is_behind:
+            job_run = replace(job_run, outcome="partial", reason=OUT_OF_TIME, message=OUT_OF_TIME_MESSAGE)
+
+        def commit(con: DuckDBPyConnection) -> None:
+            if result.changed:
+                models.save_model(con, model, {**result.tables, **result.details})
+            profile_history.record_profiles(con, self.cluster, self.now())
+            queries.record_run(con, job_run)
+
+        self.store.write(commit)
+
+
+def _add_interference_profiles(result: TrainingResult, imported: Mapping[str, str]) -> TrainingResult:
+    tables = result.tables
+    profiles, skill = build_interference_profiles(
+        tables["pairs"],
+        result.details["window_pairs"],
+        tables["functions"],
+        result.details["fits"],
+        imported=imported,
+        may_be_full=result.metrics.get("may_be_full", False),
+    )
+    details = {**result.details, "interference_profiles": profiles}
+    seen = {*tables["functions"]["function"].to_pylist(), *details["workload_profiles"]["workload"].to_pylist()}
+    metrics = {**result.metrics, "classifier": skill, "unused_classes": sorted(imported.keys() - seen)}
+    return replace(result, details=details, metrics=metrics)
