@@ -36,7 +36,7 @@ _MAX_TIMEOUT: Final = timedelta(seconds=15)
 
 
 @dataclass(frozen=True)
-class KnownCluster:
+class ReleaseTarget:
     """The cluster that a release is checked against. `Release` describes the last three attributes."""
 
     name: str
@@ -46,7 +46,7 @@ class KnownCluster:
     missing_history: str = ""
 
 
-def load_cluster(settings: Settings, snapshot: Snapshot, name: str) -> KnownCluster:
+def load_cluster(settings: Settings, snapshot: Snapshot, name: str) -> ReleaseTarget:
     """Combine the published snapshot with the cluster's current objects, if its API is configured and responds.
 
     Raises:
@@ -65,19 +65,19 @@ def load_cluster(settings: Settings, snapshot: Snapshot, name: str) -> KnownClus
             missing_state = f"the Kubernetes API could not be read ({error})"
         else:
             if state.nodes:
-                return KnownCluster(name, refresh_snapshot(snapshot, name, state), state)
+                return ReleaseTarget(name, refresh_snapshot(snapshot, name, state), state)
             missing_state = "the Kubernetes API lists no node"
     if not len(snapshot["nodes"].filter(pc.field("cluster") == name)):
         raise BadInput(
             f"no node of the cluster {name} is known, and {missing_state}; pass --context, or collect or import the"
             " nodes and run colocate learn"
         )
-    return KnownCluster(name, snapshot, missing_state=missing_state)
+    return ReleaseTarget(name, snapshot, missing_state=missing_state)
 
 
 def recommend_release(
     release: ReleaseInput,
-    cluster: KnownCluster,
+    cluster: ReleaseTarget,
     settings: Settings | None,
     *,
     namespace: str | None,

@@ -149,7 +149,7 @@ _SCHEMAS: Final = {
 }
 
 
-class Workload(NamedTuple):
+class ReleaseWorkload(NamedTuple):
     """A workload's pod, and whether it runs only while the release is being deployed."""
 
     source: PodInput
@@ -176,7 +176,7 @@ class ReleaseInput:
         unchecked: The custom resources that may make pods.
     """
 
-    workloads: list[Workload] = field(default_factory=list)
+    workloads: list[ReleaseWorkload] = field(default_factory=list)
     objects: list[Json] = field(default_factory=list)
     unchecked: list[UncheckedObject] = field(default_factory=list)
 
@@ -240,7 +240,7 @@ def parse_release(documents: Iterable[tuple[Path, Any]], namespace: str | None =
             sources = inputs.parse_pods(file, manifest, companions, namespace)
             for source in sources:
                 _require_containers(file, source.manifest)
-                release.workloads.append(Workload(source, bool(hooks)))
+                release.workloads.append(ReleaseWorkload(source, bool(hooks)))
         elif _read_group(manifest) in _WORKLOAD_GROUPS and kind != "ControllerRevision":
             raise BadInput(f"{file}: {name}: {manifest['apiVersion']} has no kind {kind}; check its spelling")
         elif _is_custom(manifest):

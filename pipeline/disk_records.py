@@ -98,7 +98,7 @@ class VolumeGroup(msgspec.Struct, frozen=True):
     size: int = 0
 
 
-class Claim(msgspec.Struct, frozen=True):
+class VolumeClaim(msgspec.Struct, frozen=True):
     """A PersistentVolumeClaim. `volume` is empty until it is bound, and `storage_class` is None if unset."""
 
     name: str
@@ -131,7 +131,7 @@ class DiskPod(msgspec.Struct, frozen=True):
     labels: Labels = {}
     annotations: Labels = {}
     claims: tuple[str, ...] = ()
-    templates: tuple[Claim, ...] = ()
+    templates: tuple[VolumeClaim, ...] = ()
     node: str = ""
     uid: str = ""
     phase: str = ""

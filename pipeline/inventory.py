@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from pipeline.counted_resources import CONNTRACK, COUNTED_RESOURCES
-from pipeline.monitoring_setups import Remedy, list_remedies
+from pipeline.monitoring_setups import SetupChange, list_remedies
 from pipeline.records import ClusterSelection
 
 
@@ -248,7 +248,7 @@ class Inventory(msgspec.Struct, frozen=True):
         return [metric for metric in lacking if metric in self.missing and EXPORTERS[metric] not in self.ignored]
 
     @property
-    def remedies(self) -> list[Remedy]:
+    def remedies(self) -> list[SetupChange]:
         """The changes to this set-up that add the `needed` metrics. Their snippets list the `missing` ones."""
         return [fill_snippet(remedy, self.missing) for remedy in list_remedies(self.setup, self.needed)]
 
@@ -375,7 +375,7 @@ def _list_remarks(seen: SeenMetrics, since: float, until: float) -> Iterator[str
         yield f"All {seen.state_targets} targets of {Exporter.STATE} were read. What several report counts once."
 
 
-def fill_snippet(remedy: Remedy, metrics: Collection[str]) -> Remedy:
+def fill_snippet(remedy: SetupChange, metrics: Collection[str]) -> SetupChange:
     """Put some of `METRICS` into a remedy's snippet, as a regular expression for each exporter."""
     lists = {
         exporter.name.lower(): "|".join(name for name in names if name in metrics)

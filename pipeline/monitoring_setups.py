@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from pipeline.records import Labels
 
 
-class Remedy(NamedTuple):
+class SetupChange(NamedTuple):
     """A change that adds metrics to a set-up.
 
     Attributes:
@@ -38,7 +38,7 @@ class Setup(NamedTuple):
     name: str
     signs: tuple[Mapping[str, str], ...]
     defaults: str
-    remedies: tuple[Remedy, ...] = ()
+    remedies: tuple[SetupChange, ...] = ()
     has_run: bool = False
 
 
@@ -159,20 +159,20 @@ _CHART_JOBS: Final = (
 _RECEIVER_JOBS: Final = "# Add this job to receivers.prometheus.config.scrape_configs of one collector.\n"
 
 
-def _scrape_exporters(where: str) -> tuple[Remedy, Remedy]:
+def _scrape_exporters(where: str) -> tuple[SetupChange, SetupChange]:
     """Return the remedies for both exporters, in a set-up that takes Prometheus's scrape jobs."""
 
     def build_snippet(chart: str) -> str:
         return _INSTALL.format(chart=chart, namespace="monitoring") + where + _EXPORTER_JOB.format(chart=chart)
 
     return (
-        Remedy("node_.*", _INSTALL_NODE, build_snippet(_NODE_CHART)),
-        Remedy("kube_.*", _INSTALL_STATE, build_snippet(_STATE_CHART)),
+        SetupChange("node_.*", _INSTALL_NODE, build_snippet(_NODE_CHART)),
+        SetupChange("kube_.*", _INSTALL_STATE, build_snippet(_STATE_CHART)),
     )
 
 
-def _scrape_probes(where: str) -> Remedy:
-    return Remedy("prober_.*", _SCRAPE_PROBES, where + _KUBELET_JOB.format(name="probes"))
+def _scrape_probes(where: str) -> SetupChange:
+    return SetupChange("prober_.*", _SCRAPE_PROBES, where + _KUBELET_JOB.format(name="probes"))
 
 
 def _monitor_on_gke(chart: str, port: str, metrics: str) -> str:
@@ -187,7 +187,7 @@ SETUPS: Final = (
         ({"__name__": "k8s_pod_cpu_time.*"},),
         "It has only CPU, memory and network. Kills and evictions are explained while the API has their pods.",
         (
-            Remedy(
+            SetupChange(
                 "container_.*",
                 "Scrape /metrics/cadvisor",
                 _RECEIVER_JOBS + _KUBELET_JOB.format(name="cadvisor"),
@@ -201,7 +201,7 @@ SETUPS: Final = (
         ({"job": "integrations/kubernetes/cadvisor"},),
         "Its allow-lists drop pressure, page faults, sockets, exit codes, and the node's disk I/O and conntrack"
         " table. It does not scrape probes.",
-        (Remedy(".*", "Add them to metricsTuning.includeMetrics", _GRAFANA_VALUES),),
+        (SetupChange(".*", "Add them to metricsTuning.includeMetrics", _GRAFANA_VALUES),),
     ),
     Setup(
         "Azure Monitor",
@@ -209,7 +209,9 @@ SETUPS: Final = (
         "Its keep lists drop pressure, page faults, sockets, exit codes and the conntrack table. It does not scrape"
         " probes.",
         (
-            Remedy("(container|kube|node)_.*", "Add them to default-targets-metrics-keep-list", _AZURE_KEEP_LIST),
+            SetupChange(
+                "(container|kube|node)_.*", "Add them to default-targets-metrics-keep-list", _AZURE_KEEP_LIST
+            ),
             _scrape_probes(_AZURE_JOBS),
         ),
     ),
@@ -219,9 +221,9 @@ SETUPS: Final = (
         "The managed packages lack pressure, the page cache, sockets, probes, node-exporter, and the parts of"
         " kube-state-metrics that are read. Autopilot does not admit node-exporter.",
         (
-            Remedy("(container|prober)_.*", "Add a ClusterNodeMonitoring", _GKE_NODE_MONITORING),
-            Remedy("node_.*", _INSTALL_NODE, _monitor_on_gke(_NODE_CHART, "metrics", "$node")),
-            Remedy("kube_.*", _INSTALL_STATE, _monitor_on_gke(_STATE_CHART, "http", "$state")),
+            SetupChange("(container|prober)_.*", "Add a ClusterNodeMonitoring", _GKE_NODE_MONITORING),
+            SetupChange("node_.*", _INSTALL_NODE, _monitor_on_gke(_NODE_CHART, "metrics", "$node")),
+            SetupChange("kube_.*", _INSTALL_STATE, _monitor_on_gke(_STATE_CHART, "http", "$state")),
         ),
     ),
     Setup(
@@ -230,14 +232,14 @@ SETUPS: Final = (
         "It scrapes cAdvisor, but not probes, node-exporter or kube-state-metrics.",
         (
             *_scrape_exporters(_AMAZON_JOBS),
-            Remedy("prober_.*", _SCRAPE_PROBES, _AMAZON_JOBS + _PROXIED_PROBES_JOB),
+            SetupChange("prober_.*", _SCRAPE_PROBES, _AMAZON_JOBS + _PROXIED_PROBES_JOB),
         ),
     ),
     Setup(
         "OpenShift",
         ({"prometheus": "openshift-monitoring/k8s"},),
         "It drops only the page faults of pods.",
-        (Remedy("container_memory_failures_total", "OpenShift has no setting to keep the page faults"),),
+        (SetupChange("container_memory_failures_total", "OpenShift has no setting to keep the page faults"),),
     ),
     Setup(
         "The Prometheus chart, ADOT, and the add-ons of Istio and Linkerd",
@@ -247,7 +249,7 @@ SETUPS: Final = (
         (
             *_scrape_exporters(_CHART_JOBS),
             _scrape_probes(_CHART_JOBS),
-            Remedy(
+            SetupChange(
                 "container_(memory_failures_total|sockets)",
                 "Scrape all of /metrics/cadvisor",
                 _CHART_JOBS + _KUBELET_JOB.format(name="cadvisor"),
@@ -275,7 +277,7 @@ def _matches(sign: Mapping[str, str], labels: Labels) -> bool:
     return all(re.fullmatch(pattern, labels.get(label, "")) for label, pattern in sign.items())
 
 
-def list_remedies(setup_name: str, metrics: Iterable[str]) -> list[Remedy]:
+def list_remedies(setup_name: str, metrics: Iterable[str]) -> list[SetupChange]:
     """Return those remedies of a set-up that add any of some metrics."""
     names = list(metrics)
     remedies = (remedy for setup in SETUPS if setup.name == setup_name for remedy in setup.remedies)

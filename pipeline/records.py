@@ -62,7 +62,7 @@ class Node(msgspec.Struct, frozen=True):
     os_image: str | None = None
 
 
-class Requirement(msgspec.Struct, frozen=True, gc=False):
+class SelectorRequirement(msgspec.Struct, frozen=True, gc=False):
     """One requirement of a label selector. The operator is In, NotIn, Exists or DoesNotExist."""
 
     key: str
@@ -80,10 +80,10 @@ class PodSelection(msgspec.Struct, frozen=True, gc=False):
         namespace_requirements: Label requirements that select additional namespaces, or None for no others.
     """
 
-    requirements: tuple[Requirement, ...] | None
+    requirements: tuple[SelectorRequirement, ...] | None
     topology_key: str
     namespaces: tuple[str, ...]
-    namespace_requirements: tuple[Requirement, ...] | None = None
+    namespace_requirements: tuple[SelectorRequirement, ...] | None = None
 
 
 class SpreadConstraint(msgspec.Struct, frozen=True, gc=False):
@@ -94,7 +94,7 @@ class SpreadConstraint(msgspec.Struct, frozen=True, gc=False):
         honors_taints: Count only nodes whose taints the pod tolerates.
     """
 
-    requirements: tuple[Requirement, ...] | None
+    requirements: tuple[SelectorRequirement, ...] | None
     topology_key: str
     max_skew: int
     min_domains: int = 1

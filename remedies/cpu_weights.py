@@ -26,14 +26,14 @@ _MIN_SPARE_SPEED: Final = 0.02
 _MAX_UNDERESTIMATE: Final = 10
 
 
-class Demand(NamedTuple):
+class CpuDemand(NamedTuple):
     """One pod's CPU request and its usage, in cores."""
 
     request: float
     usage: float
 
 
-def predict_wait(victim: Demand, aggressor: Demand) -> float:
+def predict_wait(victim: CpuDemand, aggressor: CpuDemand) -> float:
     """Return the time that the victim waits for a CPU next to the busy aggressor, relative to its latency alone."""
     cores = max(1.0, 2 * victim.usage)  # A service is assumed to spread so that no core is more than half full.
     weight = max(victim.request, LOWEST_WEIGHT_CORES) / cores
@@ -55,8 +55,8 @@ class WeightModel(NamedTuple):
         doubt: Why the model does not hold, as a clause, or "".
     """
 
-    victim: Demand
-    aggressor: Demand
+    victim: CpuDemand
+    aggressor: CpuDemand
     wait_share: float
     doubt: str
 
@@ -80,8 +80,8 @@ def build_model(state: PlanState, finding: NoisyNeighbour) -> WeightModel | None
         requests = (state.request_of(finding.victim), state.request_of(finding.aggressor))
     else:
         return None
-    victim = Demand(requests[0], state.usage[finding.victim].mean_cores)
-    aggressor = Demand(requests[1], state.usage[finding.aggressor].busy_cores)
+    victim = CpuDemand(requests[0], state.usage[finding.victim].mean_cores)
+    aggressor = CpuDemand(requests[1], state.usage[finding.aggressor].busy_cores)
     classes = {classify_qos(state.next_pod(name)["spec"]) for name in pair}
     if not all(map(state.cluster.has_manifest, pair)):
         doubt = "the QoS classes are unknown"

@@ -30,7 +30,7 @@ from pipeline.formats import format_cores
 from pipeline.objects.pods import EPOCH
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
-from remedies.cpu_weights import Demand, build_model, with_true_requests
+from remedies.cpu_weights import CpuDemand, build_model, with_true_requests
 from remedies.model.errors import ErrorBoundary
 from remedies.model.patches import read_mapping
 from remedies.model.pod_cpu import WHOLE_POD, read_settings, read_total
@@ -304,7 +304,7 @@ def _has_better_weights(state: PlanState, finding: NoisyNeighbour, settings: Map
     return model.predict_relief(victim_request, aggressor_request) >= _MIN_RELIEF
 
 
-def _has_become_honest(state: PlanState, aggressor: str, earlier: Demand) -> bool:
+def _has_become_honest(state: PlanState, aggressor: str, earlier: CpuDemand) -> bool:
     """Return whether an aggressor now requests what it uses, and no longer fills any node."""
     if not earlier.request < earlier.usage <= min(_list_requests(state, aggressor)):
         return False

@@ -38,7 +38,7 @@ from remedies.options import (
     restrain,
 )
 from remedies.preceding_changes import offer_undo
-from remedies.prerequisites import Step, find_prerequisites, find_repeated_steps
+from remedies.prerequisites import PlannedStep, find_prerequisites, find_repeated_steps
 from remedies.state import PlanState, importance, is_disruptive, join_names, list_victims, warrants_nodes
 
 #: The cluster's plan may play this many rollouts. The plans of the teams share as many, but each gets the minimum.
@@ -268,7 +268,7 @@ class _Plan:
         self.waiting: dict[str, _Advice] = {}
         self._initial = initial
         self._advice: dict[Hashable, int] = {}
-        self._steps: list[Step] = []
+        self._steps: list[PlannedStep] = []
 
     def add(self, cause: str, option: Option, findings: Sequence[Finding] = ()) -> None:
         """Append an action, also for some `findings` that already have one."""
@@ -301,7 +301,7 @@ class _Plan:
             self.fixes.append(fix)
         self.state = _advance(self.state, option)
         if self.state.cluster is not state.cluster:
-            self._steps.append(Step(option.draft, len(self.actions), required))
+            self._steps.append(PlannedStep(option.draft, len(self.actions), required))
 
     def _append(self, action: Action, topic: Hashable) -> None:
         """Append an action, or extend the same earlier advice. A team gets that for each of a victim's culprits."""

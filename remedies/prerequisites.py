@@ -11,7 +11,7 @@ from remedies.safety import check_safety
 from remedies.state import Blocked, PlanState
 
 
-class Step(NamedTuple):
+class PlannedStep(NamedTuple):
     """The changes of a planned action, and the ranks of the action and of its prerequisites."""
 
     draft: Draft
@@ -19,7 +19,7 @@ class Step(NamedTuple):
     requires: Sequence[int]
 
 
-def find_prerequisites(initial: PlanState, earlier: Sequence[Step], draft: Draft) -> list[int]:
+def find_prerequisites(initial: PlanState, earlier: Sequence[PlannedStep], draft: Draft) -> list[int]:
     """Return the ranks of the steps to apply before a draft, which was planned on the result of all `earlier` ones.
 
     It needs those that change the same workloads, because its patches build on theirs. If it is not safe after these
@@ -34,7 +34,7 @@ def find_prerequisites(initial: PlanState, earlier: Sequence[Step], draft: Draft
     return [step.rank for step in earlier]
 
 
-def find_repeated_steps(earlier: Sequence[Step], proposals: Sequence[Change]) -> list[int]:
+def find_repeated_steps(earlier: Sequence[PlannedStep], proposals: Sequence[Change]) -> list[int]:
     """Return the ranks of the steps that resize the same workloads. A proposed limit repeats their requests."""
     resized = {change.target for change in proposals if change.pod_resources}
     return [
@@ -44,7 +44,7 @@ def find_repeated_steps(earlier: Sequence[Step], proposals: Sequence[Change]) ->
     ]
 
 
-def _select_steps(steps: Sequence[Step], workloads: Collection[str]) -> list[Step]:
+def _select_steps(steps: Sequence[PlannedStep], workloads: Collection[str]) -> list[PlannedStep]:
     """Return the steps that change any of the workloads, and their prerequisites."""
     ranks = set()
     for step in steps:

@@ -13,7 +13,7 @@ _FORMULA: Final = r"[\d.<=]*x[<>=]+[\d.]+"
 _BOUNDS: Final = re.compile(f"; {_FORMULA}|{_FORMULA}; |  \\[{_FORMULA}\\]")
 
 
-class Command(TyperCommand):
+class PanelCommand(TyperCommand):
     """A command that lists each option under its `rich_help_panel`. Typer can do that only with rich."""
 
     def format_options(self, ctx: Any, formatter: Any) -> None:

@@ -19,7 +19,7 @@ from colocation_advisor.cli.common import (
     validate_cluster_option,
     warn,
 )
-from colocation_advisor.cli.help_layout import Command
+from colocation_advisor.cli.help_layout import PanelCommand
 from colocation_advisor.cli.output import Format, render_document
 from jobs.runtime.json_conversion import escape_unprintable
 from pipeline.errors import BadInput
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from rules.hpa.cluster_placement import PlacementResult
     from rules.hpa.fleet_capacity import Fleet
     from rules.hpa.model import Intents
-    from rules.hpa.requirement_merging import ConsumerRequirement, Workload
+    from rules.hpa.requirement_merging import ConsumerRequirement, MergedWorkload
 
 hpa = typer.Typer(
     no_args_is_help=True,
@@ -51,7 +51,7 @@ GroupName = Annotated[
 ]
 
 
-class MultiFileCommand(Command):
+class MultiFileCommand(PanelCommand):
     """A command whose ``-f`` and ``-m`` options accept several files, as in ``-f *.yaml``."""
 
     _FILE_OPTIONS: Final = ("-f", "--file", "-m", "--manifests")
@@ -166,7 +166,7 @@ def apply(
     placement = place_applications(intents, _load_fleet(context, nodes or [], [cluster] * max(1, len(nodes or ()))))
     granted = _granted_requirements(placement, cluster)
 
-    def select_optional(workload: "Workload") -> list["ConsumerRequirement"]:
+    def select_optional(workload: "MergedWorkload") -> list["ConsumerRequirement"]:
         selected = [item for item in workload.optional if item in granted]
         for consumer, requirement in workload.optional if explain else ():
             verdict = "granted" if (consumer, requirement) in selected else "not available, omitted"

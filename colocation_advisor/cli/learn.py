@@ -51,7 +51,7 @@ _DEFAULT_MASTER = "local[*]"
 _MAX_LISTED_COLUMNS = 10
 
 
-class Engine(StrEnum):
+class EngineName(StrEnum):
     """The values of ``--engine``."""
 
     local = "local"
@@ -81,7 +81,7 @@ def learn(
         ),
     ] = None,
     engine: Annotated[
-        Engine | None, typer.Option("--engine", help="default: spark if learn.spark_master is set, or else local")
+        EngineName | None, typer.Option("--engine", help="default: spark if learn.spark_master is set, or else local")
     ] = None,
     master: Annotated[
         str | None,
@@ -113,10 +113,10 @@ def learn(
     modes = (("--full", full), ("--list", list_models), ("--use", use is not None))
     if conflicts := [name for name, enabled in modes if enabled][1:]:
         raise BadInput(f"{conflicts[0]}: use only one of {', '.join(name for name, _ in modes)}")
-    if engine is Engine.spark and (conflicts := [name for name, enabled in modes[1:] if enabled]):
+    if engine is EngineName.spark and (conflicts := [name for name, enabled in modes[1:] if enabled]):
         raise BadInput(f"{conflicts[0]}: cannot be combined with --engine spark")
     settings = read_settings(context)
-    if engine is Engine.spark or (engine is None and settings.learn.spark_master):
+    if engine is EngineName.spark or (engine is None and settings.learn.spark_master):
         master = master or settings.learn.spark_master or _DEFAULT_MASTER
     elif master is not None:
         raise BadInput("--master: requires --engine spark")

@@ -27,7 +27,7 @@ from colocation_advisor.cli import (
 )
 from colocation_advisor.cli.common import EXIT_BAD_INPUT, EXIT_OK, EXIT_PARTIAL, warn
 from colocation_advisor.cli.help_examples import add_examples, walk_commands
-from colocation_advisor.cli.help_layout import Command
+from colocation_advisor.cli.help_layout import PanelCommand
 from pipeline.cpu_limit import limit_thread_pools
 from pipeline.errors import BadInput, ColocationError, TemporaryError
 from pipeline.heap import collect_garbage_rarely
@@ -92,7 +92,7 @@ for _module in (
 def _set_help_layout(group: typer.Typer) -> None:
     for command in group.registered_commands:
         if command.cls is TyperCommand:
-            command.cls = Command
+            command.cls = PanelCommand
     for subgroup in group.registered_groups:
         assert subgroup.typer_instance is not None
         _set_help_layout(subgroup.typer_instance)

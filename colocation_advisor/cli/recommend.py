@@ -28,7 +28,7 @@ from pipeline.errors import BadInput
 from rules.view.policy_settings import Mode
 
 if TYPE_CHECKING:
-    from colocation_advisor.manifest_evaluation import KnownCluster
+    from colocation_advisor.manifest_evaluation import ReleaseTarget
     from colocation_advisor.scanner.options import ScanOptions
     from colocation_advisor.scanner.result import ScanResult
     from featurestore.records.risks import Outlook
@@ -147,7 +147,7 @@ def recommend(
 
 def _read_cluster(
     command: typer.Context, options: "ScanOptions", days: float | None, cluster: str | None
-) -> tuple["KnownCluster", "Settings | None"]:
+) -> tuple["ReleaseTarget", "Settings | None"]:
     """Use the installation's history if there is one and no option asks for a scan."""
     from colocation_advisor.manifest_evaluation import load_cluster
     from colocation_advisor.scanner.options import ScanOptions

@@ -223,7 +223,7 @@ def run_operator(
     from jobs.runtime import logs
     from jobs.runtime.signals import install_shutdown_handlers
     from jobs.streams.processing_elements import create_launcher
-    from jobs.streams.regions.operator import Operator, OperatorArgs, OperatorOptions
+    from jobs.streams.regions.operator import OperatorArgs, OperatorOptions, RegionOperator
 
     try:
         pe_address.format(job=job, pe=0, namespace=namespace, high=0, low=1)
@@ -247,7 +247,7 @@ def run_operator(
         lease_seconds=lease,
         args=OperatorArgs(regions, job_id, generation),
     )
-    operator = Operator(client, options)
+    operator = RegionOperator(client, options)
     install_shutdown_handlers(operator.stop)
     launcher = create_launcher(client, namespace, job)
     launcher.start()

@@ -142,7 +142,7 @@ def status(
     """
     from jobs.streams.api_objects import get_object
     from jobs.streams.lifecycle import find_namespace
-    from jobs.streams.status import PeStatus, RegionStatus, read_status
+    from jobs.streams.status import PeStatus, RegionHealth, read_status
     from pipeline.clients import api_paths
 
     client = connect(context, cluster)
@@ -158,7 +158,7 @@ def status(
         typer.echo(render_rows([field.name for field in fields(PeStatus)], document["pes"], output, "PEs"), nl=False)
     if output is Format.table:
         if job_status.regions:
-            columns = [field.name for field in fields(RegionStatus)]
+            columns = [field.name for field in fields(RegionHealth)]
             typer.echo(render_rows(columns, document["regions"], output, "regions"), nl=False)
         typer.echo(f"job {job} in namespace {job_status.namespace} is {'' if job_status.healthy else 'not '}healthy")
     raise typer.Exit(EXIT_OK if job_status.healthy else EXIT_NEGATIVE)

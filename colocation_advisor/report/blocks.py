@@ -101,7 +101,7 @@ def list_filled_columns(headers: Sequence[str], rows: Sequence[Sequence[str]]) -
 
 
 @dataclass(frozen=True)
-class Ranking(Table):
+class RankingTable(Table):
     """The table of noisy neighbours. It has the finding of each row, so that a page can add plots."""
 
     findings: Sequence[NoisyNeighbour] = ()

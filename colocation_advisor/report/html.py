@@ -22,7 +22,7 @@ from colocation_advisor.report.blocks import (
     Paragraph,
     Patch,
     ProblemCard,
-    Ranking,
+    RankingTable,
     RiskItem,
     Section,
     Step,
@@ -256,7 +256,7 @@ def _render_findings(findings: Findings, plots: Plots, node_map: NodeMap | None,
             map_position = len(page)
         if section.title == SCOPE_TITLE and not findings.breakdown:  # An answer has its own shares.
             page.append(element("div", "columns", *render_costs(findings, names.__getitem__)))
-        if isinstance(section.blocks[-1], Ranking):
+        if isinstance(section.blocks[-1], RankingTable):
             page.extend(list(_render_cards(findings, plots, names)))
     if node_map and node_map.nodes:
         drawing = render_map(node_map, findings.until)
@@ -350,7 +350,7 @@ def render_block(block: Block) -> Element:
             code = element("code")
             code.text = "\n".join(map(escape_unprintable, block.lines))
             return code
-        case Ranking():
+        case RankingTable():
             return _render_ranking(block)
         case Table():
             # A phone shows each row by itself, so an empty first cell cannot stand for the one above.
@@ -368,7 +368,7 @@ def collapse(summary: str, content: Element) -> Element:
     return element("details", "", element("summary", "", summary), content)
 
 
-def _render_ranking(ranking: Ranking) -> Element:
+def _render_ranking(ranking: RankingTable) -> Element:
     """Render the top findings, and collapse the rest, so that the first plot stays near."""
     scale = max(max(finding.high or 0.0, finding.slowdown or 0.0, 0.01) for finding in ranking.findings)
     rows = [_decorate_row(row, finding, scale) for row, finding in zip(ranking.rows, ranking.findings, strict=True)]

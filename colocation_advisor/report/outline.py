@@ -9,7 +9,16 @@ from typing import Final, Literal
 
 from colocation_advisor.report import wording
 from colocation_advisor.report.acceptance import ACCEPT_TITLE, outline_acceptances
-from colocation_advisor.report.blocks import Block, Item, Outline, Paragraph, ProblemCard, Ranking, Section, Table
+from colocation_advisor.report.blocks import (
+    Block,
+    Item,
+    Outline,
+    Paragraph,
+    ProblemCard,
+    RankingTable,
+    Section,
+    Table,
+)
 from colocation_advisor.report.incidents import outline_incidents
 from colocation_advisor.report.plan_outline import EDITS_TITLE, Detail, outline_action, tabulate_edits
 from colocation_advisor.report.problems import describe_result, describe_state, outline_problems
@@ -390,7 +399,7 @@ def _outline_evidence(findings: Findings, names: Names, limit: int) -> Section |
     cells = [dict(_format_pair(finding, names, has_tail)) for finding in shown]
     headers = list(cells[0])
     rows = [list(row.values()) for row in cells]
-    ranking = Ranking("Pairs by their harm", headers, rows, len(findings.slowdowns), findings=shown)
+    ranking = RankingTable("Pairs by their harm", headers, rows, len(findings.slowdowns), findings=shown)
     blocks: list[Block] = [Paragraph(_COLUMN_HELP, is_quiet=True)]
     if has_tail:
         blocks.append(Paragraph(_TAIL_HELP, is_quiet=True))

@@ -12,7 +12,7 @@ from xml.etree.ElementTree import Element
 
 from colocation_advisor.report.incidents import DISRUPTION_VERBS, describe_peak, format_usage, scale_plot
 from colocation_advisor.report.markup import element
-from diagnosis.findings.pair_plots import PairPlot, Series
+from diagnosis.findings.pair_plots import PairPlot, TimelinePoints
 from featurestore.records.finding_parts import Breakdown, Harm
 from featurestore.records.incidents import NO_POD, OTHER_PODS, HarmLine, Incident, IncidentVictim, SharedResource
 from featurestore.records.trials import GainPoint
@@ -91,7 +91,7 @@ def render_incident(incident: Incident, names: Mapping[str, str]) -> Element | N
     if plot is None or resource is None:
         return None
     plot = scale_plot(plot, resource)
-    series = Series(list(plot.times), [], [], [], math.inf)
+    series = TimelinePoints(list(plot.times), [], [], [], math.inf)
     roles = {victim.workload: " (victim)" for victim in incident.victims}
     roles |= {suspect.workload: " (suspect)" for suspect in incident.suspects}
     roles |= {culprit.workload: " (culprit)" for culprit in incident.culprits}
@@ -144,7 +144,7 @@ def render_incident(incident: Incident, names: Mapping[str, str]) -> Element | N
 
 
 def _draw_harm(
-    series: Series, victim: IncidentVictim, line: HarmLine | None, name: str, box: tuple[int, int]
+    series: TimelinePoints, victim: IncidentVictim, line: HarmLine | None, name: str, box: tuple[int, int]
 ) -> Iterator[Element]:
     top, height = box
     yield element("text", "label", f"{name}: {line.measure}" if line else name, x=0, y=top - 7)
@@ -165,7 +165,7 @@ def render_time_chart(breakdown: Breakdown, names: Mapping[str, str], style: str
     """Draw the time of a request stacked by where it was spent, and shade the range that the breakdown explains."""
     chart = breakdown.chart
     assert chart is not None
-    series = Series(chart.times, [], [], [], math.inf)
+    series = TimelinePoints(chart.times, [], [], [], math.inf)
     first = series.times[0]
     last = series.times[-1]
     top, height = _STACK_PANEL
@@ -331,7 +331,7 @@ def _timeline_chart(plot: PairPlot, description: str) -> Element:
     )
 
 
-def _busy_bands(series: Series) -> Iterator[Element]:
+def _busy_bands(series: TimelinePoints) -> Iterator[Element]:
     """Shade the times at which the aggressor used over half of its peak, unless that was most of the time."""
     threshold = max((value or 0.0 for value in series.usage), default=0.0) / 2
     busy = [value if (value or 0.0) > threshold else None for value in series.usage]
@@ -346,7 +346,7 @@ def _busy_bands(series: Series) -> Iterator[Element]:
 
 
 def _panel(
-    series: Series,
+    series: TimelinePoints,
     lines: Mapping[str, Values],
     box: tuple[int, int],
     format_value: Callable[[float], str],
@@ -384,7 +384,7 @@ def _frame(
     yield element("svg", "", *paths, y=top, width="100%", height=height, viewBox=view_box, preserveAspectRatio="none")
 
 
-def _runs(series: Series, values: Values, maximum: float, height: int) -> Iterator[list[tuple[float, float]]]:
+def _runs(series: TimelinePoints, values: Values, maximum: float, height: int) -> Iterator[list[tuple[float, float]]]:
     """Yield the coordinates of each stretch of consecutive values. Values above the axis are drawn at its top."""
     first = series.times[0]
     span = series.times[-1] - series.times[0]

@@ -25,7 +25,7 @@ from colocation_advisor.report.blocks import (
     Paragraph,
     Patch,
     ProblemCard,
-    Ranking,
+    RankingTable,
     Step,
     Table,
 )
@@ -227,7 +227,7 @@ def _render_labelled(label: Text, text: Text) -> RenderableType:
 
 def _render_table(table: Table, width: int) -> RenderableType:
     """Wrap the cells at their spaces. If a name would still have to be split, print each row as a block of lines."""
-    is_crowded = isinstance(table, Ranking)
+    is_crowded = isinstance(table, RankingTable)
     headers = [_text(header.removeprefix("#")) for header in table.headers]
     is_numeric = [header.startswith("#") for header in table.headers]
     rows = [list(map(_text, row)) for row in table.rows]

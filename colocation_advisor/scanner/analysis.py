@@ -238,7 +238,7 @@ def _include_incidents(period: Period, incidents: Sequence[Incident], since: dat
     return Period(min([period.since, *times]), max([period.until, *(at + timedelta(seconds=1) for at in times)]))
 
 
-def _plan_slices(history: ScanHistory) -> window_slices.SlicePlan:
+def _plan_slices(history: ScanHistory) -> window_slices.WindowSlicePlan:
     """Cut the history as training does, so that both agree. A large one is cut into days that can be cached."""
     pod_days = history.windows * history.window_s / 86_400
     by_day = history.windows > _MAX_WINDOWS or pod_days > _MAX_POD_DAYS or history.is_preliminary
@@ -248,7 +248,7 @@ def _plan_slices(history: ScanHistory) -> window_slices.SlicePlan:
 
 
 def _fit_slices(
-    history: ScanHistory, plan: window_slices.SlicePlan, processes: bool, progress: Progress
+    history: ScanHistory, plan: window_slices.WindowSlicePlan, processes: bool, progress: Progress
 ) -> dict[Period, SliceEstimates]:
     """Return the estimates of each slice, from the cache if its windows have not changed."""
     store = history.store

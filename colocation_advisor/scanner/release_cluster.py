@@ -7,7 +7,7 @@ from typing import Final
 
 import pyarrow as pa
 
-from colocation_advisor.manifest_evaluation import KnownCluster
+from colocation_advisor.manifest_evaluation import ReleaseTarget
 from colocation_advisor.scanner.cache_directory import CLUSTER
 from colocation_advisor.scanner.connection import read_cluster
 from colocation_advisor.scanner.kept_scan import KeptScan, ScanRecord, use_kept_scan
@@ -27,7 +27,7 @@ from remedies.outlook.cluster import refresh_snapshot
 _MAX_AGE: Final = timedelta(hours=1)
 
 
-def scan_cluster(options: ScanOptions, now: datetime, scan: Callable[[ScanOptions], ScanResult]) -> KnownCluster:
+def scan_cluster(options: ScanOptions, now: datetime, scan: Callable[[ScanOptions], ScanResult]) -> ReleaseTarget:
     """Read the cluster's objects, and call `scan` for its usage and its problems. A failed scan is only noted.
 
     Raises:
@@ -39,16 +39,16 @@ def scan_cluster(options: ScanOptions, now: datetime, scan: Callable[[ScanOption
     try:
         result = scan(options)
     except ColocationError as error:
-        return KnownCluster(CLUSTER, snapshot, state, missing_history=f"Prometheus could not be read ({error})")
+        return ReleaseTarget(CLUSTER, snapshot, state, missing_history=f"Prometheus could not be read ({error})")
     if not len(result.windows):
         missing_history = "Prometheus has no usage of pods in this period; run colocate doctor"
-        return KnownCluster(CLUSTER, snapshot, state, missing_history=missing_history)
+        return ReleaseTarget(CLUSTER, snapshot, state, missing_history=missing_history)
     tables = {
         "peaks": measure_peaks(result.windows, cluster=CLUSTER),
         "plans": pa.table({"cluster": [CLUSTER], "document": [encode_plan(result.findings)]}),
     }
     tables = {name: table.select(TABLES[name].names).cast(TABLES[name]) for name, table in tables.items()}
-    return KnownCluster(CLUSTER, replace(snapshot, tables={**snapshot.tables, **tables}), state)
+    return ReleaseTarget(CLUSTER, replace(snapshot, tables={**snapshot.tables, **tables}), state)
 
 
 def read_recent_scan(options: ScanOptions, now: datetime, announce: Callable[[str], None]) -> ScanResult | None:

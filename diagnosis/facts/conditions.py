@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import pandas as pd
 
-from diagnosis.harm.traffic import MIN_SLOWDOWN, Level, Traffic, share_of
+from diagnosis.harm.traffic import MIN_SLOWDOWN, Gauge, Traffic, share_of
 from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import factorize_rows, to_codes, to_frame, to_micros, unique_strings
 from featurestore.numeric.coincidence import MARGIN_S
@@ -56,7 +56,7 @@ class Conditions:
         if not traffic.has_own_latency:
             self._weight = traffic.read("seconds") * np.nan_to_num(self._cpu_cores, nan=1.0)
 
-    def _average(self, values: Floats) -> Level:
+    def _average(self, values: Floats) -> Gauge:
         weight = self._weight * np.isfinite(values)
         return self._traffic.compare(self._traffic.sum(values * weight), self._traffic.sum(weight))
 
@@ -67,32 +67,32 @@ class Conditions:
         return np.asarray(waiting / np.maximum(running, IMPACT.min_running_share))
 
     @cached_property
-    def replicas(self) -> Level:
+    def replicas(self) -> Gauge:
         """The number of its pods."""
         pod_s = self._traffic.pod_s
         return self._traffic.compare(pod_s, np.where(pod_s > 0, self._traffic.clock.covered_s, 0.0))
 
     @cached_property
-    def request_rate(self) -> Level:
+    def request_rate(self) -> Gauge:
         """The requests of each replica in a second."""
         return self._traffic.compare(self._traffic.attempts, self._traffic.pod_s)
 
     @cached_property
-    def met_request_rate(self) -> Level:
+    def met_request_rate(self) -> Gauge:
         """The same at the replica that a request met. It also rises if the requests crowd onto a few replicas."""
         traffic = self._traffic
         attempts = traffic.row_requests + np.fmax(traffic.read("failed_requests"), 0.0)
         return self._average(attempts / traffic.read("seconds"))
 
     @cached_property
-    def cpu_time(self) -> Level:
+    def cpu_time(self) -> Gauge:
         """The CPU seconds for each request."""
         traffic = self._traffic
         is_measured = (traffic.cpu_s > 0) & (traffic.attempts > 0)
         return traffic.compare(traffic.cpu_s * is_measured, traffic.attempts * is_measured)
 
     @cached_property
-    def _stretch(self) -> Level:
+    def _stretch(self) -> Gauge:
         """The time spent running or waiting for other pods, for each CPU second.
 
         The kernel averages pressure over the CPUs on which a pod ran. So the true waiting lies between the pressure
@@ -165,7 +165,7 @@ class Conditions:
         minutes: Mask,
         *,
         exits: Floats | None = None,
-        calls: Level | None = None,
+        calls: Gauge | None = None,
         traits: NodeTraits | None = None,
     ) -> list[Fact]:
         """Return at most five ways in which some minutes differ from the usual, in the order of `FactKind`.
@@ -182,7 +182,7 @@ class Conditions:
             facts.append(Fact(FactKind.EXITS, f"pods killed or restarted 0 → {count:,}"))
         return sorted(facts, key=lambda fact: list(FactKind).index(fact.kind))[:_MAX_FACTS]
 
-    def _compare_levels(self, minutes: Mask, calls: Level | None) -> Iterator[Fact]:
+    def _compare_levels(self, minutes: Mask, calls: Gauge | None) -> Iterator[Fact]:
         traffic = self._traffic
         amounts = {
             FactKind.REPLICAS: ("replicas", self.replicas),
@@ -225,7 +225,7 @@ class Conditions:
         needed = round(replicas[1] * rates[1] / rates[0])
         return Replicas(actual, needed) if needed > actual else None
 
-    def _measure_busiest_node(self, minutes: Mask) -> Level:
+    def _measure_busiest_node(self, minutes: Mask) -> Gauge:
         """Return the load of the busiest node in some minutes. If it is new, the others are the reference."""
         traffic = self._traffic
         load = traffic.read("node_usage_cores") / self._capacity

@@ -23,7 +23,7 @@ _MIN_STEP_WINDOWS: Final = 3
 _ACTIVATIONS_PER_WINDOW: Final = 12
 
 
-class Series(msgspec.Struct, frozen=True):
+class TimelinePoints(msgspec.Struct, frozen=True):
     """The points of a timeline. All lists have the same length, and None is a missing value.
 
     Attributes:
@@ -63,10 +63,10 @@ class PairPlot(msgspec.Struct, frozen=True):
     signal: str
     resource: str
     levels: list[UsageLevel]
-    timeline: Series
+    timeline: TimelinePoints
 
 
-class Activations(NamedTuple):
+class PlottedRuns(NamedTuple):
     """The activations of one function. Times are in epoch seconds, and nodes are integer codes."""
 
     start: Floats
@@ -84,7 +84,7 @@ def build_plot(
         signal: See `PairPlot`.
         resource: See `PairPlot`.
         times: Window starts in epoch seconds, ascending, shape (n_windows,).
-        together: See `Series`; same shape, NaN if missing.
+        together: See `TimelinePoints`; same shape, NaN if missing.
         elsewhere: Likewise.
         usage: Likewise.
     """
@@ -94,7 +94,7 @@ def build_plot(
     usage_or_zero = np.nan_to_num(usage)
     shared_usage = np.where(np.isfinite(together), usage_or_zero, 0.0)
     rows = _most_varied_rows(shared_usage)
-    timeline = Series(
+    timeline = TimelinePoints(
         times=times[rows].tolist(),
         together=_round(together[rows]),
         elsewhere=_round(elsewhere[rows]),
@@ -129,7 +129,7 @@ def _find_quartiles(values: Floats) -> list[float | None]:
     return _round(np.quantile(values, (0.25, 0.5, 0.75)))
 
 
-def build_activation_plot(victim: Activations, aggressor: Activations, *, same: bool = False) -> PairPlot | None:
+def build_activation_plot(victim: PlottedRuns, aggressor: PlottedRuns, *, same: bool = False) -> PairPlot | None:
     """Build the plot of two functions. An activation counts as together if it overlapped with the aggressor's.
 
     The usage is the mean number of overlapping activations of the aggressor, among all of the victim's activations
@@ -155,7 +155,7 @@ def build_activation_plot(victim: Activations, aggressor: Activations, *, same: 
     return build_plot("latency", "activations", times, together, elsewhere, usage)
 
 
-def _count_overlaps(victim: Activations, aggressor: Activations) -> Floats:
+def _count_overlaps(victim: PlottedRuns, aggressor: PlottedRuns) -> Floats:
     """Count the aggressor's activations that overlap with each of the victim's on its node."""
     overlaps = np.zeros(len(victim.start))
     for node in np.intersect1d(victim.node, aggressor.node):

@@ -7,7 +7,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from diagnosis.findings.pair_plots import Activations, PairPlot, build_activation_plot, build_plot
+from diagnosis.findings.pair_plots import PairPlot, PlottedRuns, build_activation_plot, build_plot
 from featurestore.arrow_conversion import to_floats, to_ints
 from featurestore.records.findings import NoisyNeighbour
 from featurestore.store.database import Store
@@ -139,7 +139,7 @@ def _plot_functions(
     activations = {}
     for position, name in enumerate(names, 1):
         rows = np.flatnonzero(function == position)
-        activations[name] = Activations(start[rows], end[rows], node[rows], latency_s[rows])
+        activations[name] = PlottedRuns(start[rows], end[rows], node[rows], latency_s[rows])
     for finding in findings:
         victim = activations[finding.victim]
         aggressor = activations[finding.aggressor]

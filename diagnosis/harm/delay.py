@@ -28,7 +28,7 @@ from featurestore.records.impact import IMPACT, Spell
 from featurestore.records.proofs import FixVerdict
 
 
-class Group(NamedTuple):
+class FindingGroup(NamedTuple):
     """The findings that are judged together. A consequence, and harm with consent, add nothing to their problem."""
 
     problem: str
@@ -36,10 +36,10 @@ class Group(NamedTuple):
     has_consent: bool
 
 
-def identify_group(finding: Finding) -> Group:
+def identify_group(finding: Finding) -> FindingGroup:
     """Return the group of a finding."""
     problem = finding.problem_subject.id if finding.is_consequence else finding.problem_id
-    return Group(problem, finding.victim, finding.has_consent)
+    return FindingGroup(problem, finding.victim, finding.has_consent)
 
 
 class Slowdown(NamedTuple):
@@ -388,16 +388,16 @@ class Delays:
         return columns.sum_delay(counted, self._usual[is_waiting], timed_hours, is_waiting=is_waiting)
 
 
-def group_findings(findings: Iterable[Finding]) -> dict[Group, list[Finding]]:
+def group_findings(findings: Iterable[Finding]) -> dict[FindingGroup, list[Finding]]:
     """Return the findings of each group, without the withdrawn ones. The groups of a victim are consecutive."""
-    members = defaultdict[Group, list[Finding]](list)
+    members = defaultdict[FindingGroup, list[Finding]](list)
     for finding in sorted(findings, key=lambda each: each.victim):
         if not finding.is_withdrawn:
             members[identify_group(finding)].append(finding)
     return dict(members)
 
 
-def measure_delays(findings: Iterable[Finding], loss: pa.Table) -> Iterator[tuple[Group, Delay]]:
+def measure_delays(findings: Iterable[Finding], loss: pa.Table) -> Iterator[tuple[FindingGroup, Delay]]:
     """Yield the delay of each group of some findings that has any in rows of `HOURLY_LOSS`."""
     findings = list(findings)
     delays = Delays(findings, loss)

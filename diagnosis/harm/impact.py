@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from diagnosis.harm.delay import Delay, Delays, Group, Slowdown, group_findings, measure_delays
+from diagnosis.harm.delay import Delay, Delays, FindingGroup, Slowdown, group_findings, measure_delays
 from featurestore.records.causes import CAUSES, Cause
 from featurestore.records.finding_parts import Severity, WorstTimes
 from featurestore.records.findings import CpuLimit, Finding, NoisyNeighbour
@@ -47,7 +47,7 @@ def rate_harm(findings: Sequence[Finding], loss: pa.Table) -> dict[str, Rating]:
     members = group_findings(findings)
     delays = Delays(findings, loss)
     ratings: dict[str, Rating] = {}
-    background = defaultdict[str, dict[Group, Delay]](dict)
+    background = defaultdict[str, dict[FindingGroup, Delay]](dict)
     for group, own in members.items():
         level = _rate_without_delay(own)
         delay = delays.measure(own)
@@ -71,7 +71,7 @@ def rate_harm(findings: Sequence[Finding], loss: pa.Table) -> dict[str, Rating]:
     return ratings
 
 
-def _list_parts_of_large_harm(delays: Mapping[Group, Delay]) -> list[Group]:
+def _list_parts_of_large_harm(delays: Mapping[FindingGroup, Delay]) -> list[FindingGroup]:
     """Return the main parts of a victim's background if it adds up to `ImpactThresholds.large_harm`."""
     parts = list(delays.values())
     minutes, position = np.unique(np.concatenate([each.minutes for each in parts]), return_inverse=True)

@@ -142,7 +142,7 @@ class Clock:
         return np.asarray(60.0 * (self.first + edges.reshape(-1, 2).T))
 
 
-class Level(NamedTuple):
+class Gauge(NamedTuple):
     """A measurement that is a `total` over a `weight`, such as CPU time over requests, and its `usual` value."""
 
     total: Floats
@@ -198,9 +198,9 @@ class Traffic:
         minute = self.starts // 60_000_000 - self.clock.first
         return np.asarray(values[minute.clip(0, self.clock.count - 1)])
 
-    def compare(self, total: Floats, weight: Floats) -> Level:
+    def compare(self, total: Floats, weight: Floats) -> Gauge:
         """Add the usual value to a measurement."""
-        return Level(total, weight, self.usual_level.find(total, weight))
+        return Gauge(total, weight, self.usual_level.find(total, weight))
 
     @cached_property
     def starts(self) -> Ints:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from diagnosis.findings.acceptance import identify_acceptance, list_accepted
 from diagnosis.findings.short_names import omit_kind
-from diagnosis.harm.delay import Delay, Group, identify_group, measure_delays
+from diagnosis.harm.delay import Delay, FindingGroup, identify_group, measure_delays
 from diagnosis.harm.loss_rows import index_subjects
 from diagnosis.harm.traffic import Measurements
 from diagnosis.incidents.shortage_wording import SHORTAGE_WORDING
@@ -199,7 +199,7 @@ class _Watch:
         return self.options.now < self.old.last_harm + IMPACT.alert_duration
 
     def list_triggers(
-        self, findings: Sequence[Finding], delays: Mapping[Group, Delay], failures: Mapping[Subject, datetime]
+        self, findings: Sequence[Finding], delays: Mapping[FindingGroup, Delay], failures: Mapping[Subject, datetime]
     ) -> Iterator[_Trigger]:
         """Yield the triggers among some findings, of which the most urgent comes first."""
         by_group = defaultdict(list)

@@ -55,7 +55,7 @@ class _Places(NamedTuple):
     limit: Floats
 
 
-class _Trial(NamedTuple):
+class _Exposure(NamedTuple):
     """The `tested` steps of one side, the victim's windows next to the trigger, and those without it."""
 
     tested: Mask
@@ -298,18 +298,18 @@ class FixTest:
         stop = np.ceil(self._times / 6e7 + self._seconds / 60)
         return (np.searchsorted(minutes, first) < np.searchsorted(minutes, stop)) | self._select_spans(spans)
 
-    def _find_trigger(self, before: Reference, is_inside: Mask, *, is_restrained: bool = False) -> _Trial:
+    def _find_trigger(self, before: Reference, is_inside: Mask, *, is_restrained: bool = False) -> _Exposure:
         """Find the steps in which the culprit was at work next to the victim, or the load was as high."""
         assert before.load is not None
         if not self._culprit:
             is_present = is_inside & (self._load >= _AS_HIGH * before.load) & (self._load > 0)
             on_node = self._flag_nodes([self.finding.subject.node])
             is_exposed = on_node if (on_node & is_inside[self._step]).any() else np.ones_like(on_node)
-            return _Trial(is_present, is_exposed & ~self._is_confounded, is_inside[self._step] & ~is_exposed)
+            return _Exposure(is_present, is_exposed & ~self._is_confounded, is_inside[self._step] & ~is_exposed)
         at_work = self._places.place[self._flag_at_work(before.load, is_inside, is_restrained=is_restrained)]
         is_exposed = np.isin(self._victim.places, at_work) & ~self._is_confounded
         is_unexposed = (self._nearby <= UNEXPOSED * before.load) & ~is_exposed
-        return _Trial(is_inside & (self._sum(is_exposed) > 0), is_exposed, is_unexposed & is_inside[self._step])
+        return _Exposure(is_inside & (self._sum(is_exposed) > 0), is_exposed, is_unexposed & is_inside[self._step])
 
     def _flag_at_work(self, load: float, is_inside: Mask, *, is_restrained: bool) -> Mask:
         """Flag the culprit's places at which it reached its earlier load, or all that it can still use."""
@@ -322,17 +322,17 @@ class FixTest:
 
     def _find_return(
         self, change: KnownChange, before: Reference, is_after: Mask, *, has_moved: bool
-    ) -> tuple[_Trial, bool]:
+    ) -> tuple[_Exposure, bool]:
         """Find the trigger in the steps after a change. Also return whether the two have run apart."""
         is_nowhere = np.zeros(len(self._step), bool)
         if change.kind is ChangeKind.REMOVAL:
-            return _Trial(is_after.copy(), is_nowhere, is_nowhere), True
+            return _Exposure(is_after.copy(), is_nowhere, is_nowhere), True
         is_together = self._sum(np.isin(self._victim.places, self._places.place)) > 0 if self._culprit else None
         is_running = is_after & np.isin(self._times, self._places.time) if self._culprit else is_after
         has_parted = is_together is not None and has_moved and not is_together[is_running][-1:].any()
         may_be_apart = bool(self._culprit) and (change.keeps_apart or has_parted)
         if before.load is None:  # No window shows this load, so only a separation can be tested.
-            return _Trial(is_running & may_be_apart, is_nowhere, is_nowhere), True
+            return _Exposure(is_running & may_be_apart, is_nowhere, is_nowhere), True
         trial = self._find_trigger(before, is_after, is_restrained=change.is_restraint)
         tested = trial.tested
         if before.node_load and not (change.is_remedy or change.is_restraint or self._is_limited(before)):
@@ -442,7 +442,7 @@ class FixTest:
             is_flagged |= self._select_spans(spans)[self._step] & self._flag_nodes([node])
         return is_flagged
 
-    def _measure_victim(self, trial: _Trial, earlier: Level | None = None) -> Level | None:
+    def _measure_victim(self, trial: _Exposure, earlier: Level | None = None) -> Level | None:
         """Measure the signal of an `earlier` level or, without one, the first that shows clear harm."""
         is_tested = trial.tested[self._step]
         compared = is_tested & trial.is_exposed
@@ -485,7 +485,7 @@ class FixTest:
             return None
         return float(total[compared].sum() / weight[compared].sum()) / (1 + self.finding.slowdown)
 
-    def _measure_caller(self, caller: Dependency, trial: _Trial, earlier: Level | None = None) -> Level | None:
+    def _measure_caller(self, caller: Dependency, trial: _Exposure, earlier: Level | None = None) -> Level | None:
         """Measure a caller's latency in the same steps. Most of its earlier delay must have been inherited."""
         traffic = self.read_traffic(caller.victim)
         times = traffic.starts
@@ -499,7 +499,7 @@ class FixTest:
             return level
         return level if _is_clear(level) and 2 * (caller.harm.slowdown or math.inf) >= level.harm else None
 
-    def _compare(self, before: Reference, trial: _Trial) -> list[Relief]:
+    def _compare(self, before: Reference, trial: _Exposure) -> list[Relief]:
         """Return the reliefs that can be measured, the smallest first."""
         callers = {caller.victim: caller for caller in self.callers}
         reliefs = []

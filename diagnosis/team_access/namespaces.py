@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from diagnosis.findings.acceptance import identify_acceptance
 from diagnosis.findings.harm import add_harm
-from diagnosis.findings.pair_plots import PairPlot, Series
+from diagnosis.findings.pair_plots import PairPlot, TimelinePoints
 from diagnosis.findings.ranking import rank_findings
 from diagnosis.place.dependencies import group_callers
 from diagnosis.problems import published
@@ -358,7 +358,7 @@ class _TeamView:
             return row
         plot = msgspec.json.decode(row["document"], type=PairPlot)
         full = plot.timeline
-        timeline = Series(full.times, full.together, full.elsewhere, [None] * len(full.times), full.max_gap_s)
+        timeline = TimelinePoints(full.times, full.together, full.elsewhere, [None] * len(full.times), full.max_gap_s)
         return row | {"document": msgspec.json.encode(PairPlot(plot.signal, plot.resource, [], timeline)).decode()}
 
     def show_findings(self, findings: Findings) -> Findings:

@@ -132,7 +132,7 @@ VIEWS: Final[Mapping[str, str]] = {
 }
 
 
-class History(NamedTuple):
+class GrowingView(NamedTuple):
     """The source of a view that grows with time.
 
     Attributes:
@@ -147,16 +147,16 @@ class History(NamedTuple):
 
 
 _END_OF_WINDOW: Final = '"time" + to_seconds(seconds)'
-HISTORIES: Final[Mapping[str, History]] = {
-    "windows": History("windows", '"time"', _END_OF_WINDOW),
-    "calls": History("calls", '"time"', _END_OF_WINDOW),
-    "activations": History("activations", '"start"'),
-    "activation_features": History("activations", '"start"'),
-    "activation_overlaps": History("activations", '"start"'),
-    "node_usage": History("usage", '"at"'),
-    "profile_history": History("profile_history", '"time"'),
-    "region_history": History("region_spans", "ended"),
-    "decisions": History("decisions", '"at"'),
+HISTORIES: Final[Mapping[str, GrowingView]] = {
+    "windows": GrowingView("windows", '"time"', _END_OF_WINDOW),
+    "calls": GrowingView("calls", '"time"', _END_OF_WINDOW),
+    "activations": GrowingView("activations", '"start"'),
+    "activation_features": GrowingView("activations", '"start"'),
+    "activation_overlaps": GrowingView("activations", '"start"'),
+    "node_usage": GrowingView("usage", '"at"'),
+    "profile_history": GrowingView("profile_history", '"time"'),
+    "region_history": GrowingView("region_spans", "ended"),
+    "decisions": GrowingView("decisions", '"at"'),
 }
 VIEW_NAMES: Final = (*(name for name in VIEWS if name not in HISTORIES), *HISTORIES)
 

@@ -49,7 +49,7 @@ _log = structlog.get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class SlicePlan:
+class WindowSlicePlan:
     """The slices that a cluster's windows call for, those of them that are not stored, and the expired ones."""
 
     wanted: list[Slice]
@@ -75,7 +75,7 @@ def plan_slices(
     sliding: bool = False,
     by_day: bool = False,
     day_start: timedelta = timedelta(0),
-) -> SlicePlan:
+) -> WindowSlicePlan:
     """Cut the days up to `now` into slices. Each day begins at `day_start` UTC.
 
     If the stored period is `sliding`, as in a scan's cache, no slice expires. With `by_day`, each is a single day, so
@@ -100,7 +100,7 @@ def plan_slices(
         part = _span_days(group[0].since, group[-1].since, sum(day.rows for day in group))
         claims = read_claims(con, cluster, read_range(part))
         wanted.append(replace(part, fingerprint=compute_fingerprint((cluster, group, claims, digest_code()))))
-    return SlicePlan(wanted, [part for part in wanted if part not in stored], expired)
+    return WindowSlicePlan(wanted, [part for part in wanted if part not in stored], expired)
 
 
 def read_panel(store: Store, cluster: str, part: Slice, read_claims: ReadClaims) -> Panel | None:
@@ -144,7 +144,7 @@ def _span_days(first: int, last: int, rows: int) -> Slice:
 def fit_slices(
     store: Store,
     cluster: str,
-    plan: SlicePlan,
+    plan: WindowSlicePlan,
     fit_windows: FitWindows,
     read_claims: ReadClaims,
     progress: Callable[[int, int], None],
@@ -180,7 +180,7 @@ def load_slices(store: Store, cluster: str, parts: Iterable[Slice]) -> Iterator[
             yield estimates
 
 
-def load_memory(store: Store, cluster: str, parts: Sequence[Slice], plan: SlicePlan) -> list[SliceEstimates]:
+def load_memory(store: Store, cluster: str, parts: Sequence[Slice], plan: WindowSlicePlan) -> list[SliceEstimates]:
     """Read the evidence on suspicious pairs from old slices, and merge the expired ones to bound their size.
 
     Requires `write_lock`.

@@ -16,7 +16,7 @@ from featurestore.arrow_conversion import to_floats, to_mask
 from featurestore.records.trials import HARMFUL_VERDICTS, ArmSummary, Trial, TrialResult
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
-from interference.trial.latency_queries import Coverage, read_coverage
+from interference.trial.latency_queries import DataHorizon, read_coverage
 from interference.trial.scoring import (
     ENROLLED_NAMES,
     NAME_PREFIX,
@@ -25,7 +25,7 @@ from interference.trial.scoring import (
     PeriodRescorer,
     update_scores,
 )
-from interference.trial.verdict import Measurements, Samples, build_result
+from interference.trial.verdict import Samples, TrialMeasurements, build_result
 
 #: A pod counts as Pending if it has not started on a node this long after its admission, or within its follow-up.
 PENDING_AFTER: Final = timedelta(minutes=5)
@@ -113,7 +113,7 @@ def analyze_trial(
         TemporaryError: If the store stays locked.
     """
 
-    def measure(con: DuckDBPyConnection) -> Measurements:
+    def measure(con: DuckDBPyConnection) -> TrialMeasurements:
         _collect_pods(con, trial, coverage, confirmed_only)
         return _read_measurements(con, trial, coverage, now)
 
@@ -165,7 +165,7 @@ def find_harmed_namespaces(
     return store.read(find)
 
 
-def _collect_pods(con: DuckDBPyConnection, trial: Trial, coverage: Coverage, confirmed_only: bool) -> None:
+def _collect_pods(con: DuckDBPyConnection, trial: Trial, coverage: DataHorizon, confirmed_only: bool) -> None:
     is_switchback = trial.design == "switchback"
     con.execute(
         _COLLECT_PODS.format(unit=PERIOD_NUMBER if is_switchback else "enrolment"),
@@ -180,12 +180,12 @@ def _collect_pods(con: DuckDBPyConnection, trial: Trial, coverage: Coverage, con
 def _read_measurements(
     con: DuckDBPyConnection,
     trial: Trial,
-    coverage: Coverage,
+    coverage: DataHorizon,
     now: datetime,
     namespace: str = "",
     *,
     inside: bool = False,
-) -> Measurements:
+) -> TrialMeasurements:
     """Summarise the collected pods that are inside a namespace, or outside it."""
     is_switchback = trial.design == "switchback"
     values = {"trial": trial.id, "listed": coverage.placements}
@@ -213,7 +213,7 @@ def _read_measurements(
         half_period = timedelta(seconds=trial.period_s / 2)
         [[long_lived_share]] = con.execute(_LONG_LIVED_SHARE, values | {"half_period": half_period}).fetchall()
     scores = query_arrow(con, _SCORES, [trial.id])
-    return Measurements(
+    return TrialMeasurements(
         scores=_to_samples(scores, "score"),
         p95_scores=_to_samples(scores, "p95_score"),
         measured_at=to_floats(scores["measured_at"]),

@@ -36,7 +36,7 @@ _PLACEMENTS = "placements WHERE cluster = $cluster AND started < $until AND coal
 
 
 @dataclass(frozen=True, slots=True)
-class Coverage:
+class DataHorizon:
     """The times up to which a cluster's data is complete. A value is None if there is no such data."""
 
     windows: datetime | None
@@ -63,14 +63,14 @@ FROM placements WHERE cluster = $cluster AND starts_with(uid, '{IMPORTED_UID_PRE
 """
 
 
-def read_coverage(con: DuckDBPyConnection, trial: Trial, now: datetime) -> Coverage:
+def read_coverage(con: DuckDBPyConnection, trial: Trial, now: datetime) -> DataHorizon:
     """Return how far each kind of data of a trial's cluster has been collected or imported, at most until `now`."""
     values = {"cluster": trial.cluster, "since": trial.started, "now": now}
     [[windows, activations, listed, imported, newest_pod]] = con.execute(_COVERAGE, values).fetchall()
     if imported is not None:  # a file may be older than its import
         imported = min(imported, max(filter(None, (newest_pod, windows, activations))))
     placements = max(filter(None, (listed, imported)), default=None)
-    return Coverage(windows, activations and min(activations, now), placements and min(placements, now))
+    return DataHorizon(windows, activations and min(activations, now), placements and min(placements, now))
 
 
 def find_late_data(con: DuckDBPyConnection, trial: Trial, written_since: datetime) -> datetime | None:

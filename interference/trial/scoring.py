@@ -21,7 +21,7 @@ from featurestore.store.database import Store
 from featurestore.store.decisions import CLOCK_TOLERANCE, LATE_DATA_WINDOW, MAX_SCHEDULING_DELAY
 from featurestore.store.queries import query_arrow
 from interference.trial import latency_queries
-from interference.trial.latency_queries import Coverage, Source
+from interference.trial.latency_queries import DataHorizon, Source
 from interference.trial.scores import LatencySeries, list_reference_lags, score_period, score_pods
 from pipeline.records import Period
 from pipeline.workload_names import WorkloadName
@@ -114,7 +114,7 @@ GROUP BY number ORDER BY number
 """
 
 
-def update_scores(store: Store, trial: Trial, coverage: Coverage, now: datetime, label_prefix: str) -> None:
+def update_scores(store: Store, trial: Trial, coverage: DataHorizon, now: datetime, label_prefix: str) -> None:
     """Store the pods of new enrolments, and the scores of the pods or periods that `coverage` now includes."""
     values = {
         "trial": trial.id,
@@ -134,7 +134,7 @@ def update_scores(store: Store, trial: Trial, coverage: Coverage, now: datetime,
         store.write(partial(_save_scores, trial=trial, scores=scores, now=now))
 
 
-def _choose_retry_time(con: DuckDBPyConnection, trial: Trial, coverage: Coverage, now: datetime) -> datetime:
+def _choose_retry_time(con: DuckDBPyConnection, trial: Trial, coverage: DataHorizon, now: datetime) -> datetime:
     """Return the time from which measurements that gave no score are repeated."""
     [[last_run]] = con.execute("SELECT max(analyzed) FROM trial_scores WHERE trial = ?", [trial.id]).fetchall()
     late_data = None if last_run is None else latency_queries.find_late_data(con, trial, last_run)
@@ -144,7 +144,7 @@ def _choose_retry_time(con: DuckDBPyConnection, trial: Trial, coverage: Coverage
 
 
 def _score_due_pods(
-    store: Store, trial: Trial, coverage: Coverage, now: datetime, retry_since: datetime
+    store: Store, trial: Trial, coverage: DataHorizon, now: datetime, retry_since: datetime
 ) -> Iterator[pa.Table]:
     values = {
         "trial": trial.id,
@@ -207,7 +207,7 @@ def _score_column(rows: pa.Table, column: str, pods: pa.Table, trial: Trial) -> 
 
 
 def _score_due_periods(
-    store: Store, trial: Trial, coverage: Coverage, now: datetime, retry_since: datetime
+    store: Store, trial: Trial, coverage: DataHorizon, now: datetime, retry_since: datetime
 ) -> Iterator[pa.Table]:
     period = timedelta(seconds=trial.period_s)
     complete_until = min(filter(None, (coverage.windows, coverage.activations, trial.ended, now)))

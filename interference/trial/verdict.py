@@ -52,7 +52,7 @@ class Samples:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Measurements:
+class TrialMeasurements:
     """Everything that has been measured in a trial.
 
     Attributes:
@@ -82,7 +82,7 @@ class Measurements:
     has_signal: Mask | None = None
 
 
-def build_result(trial: Trial, measurements: Measurements, now: datetime) -> TrialResult:
+def build_result(trial: Trial, measurements: TrialMeasurements, now: datetime) -> TrialResult:
     """Decide what the measurements of a trial show at the time `now`."""
     tuning = _choose_tuning(trial)
     scores = measurements.scores.drop_missing()
@@ -146,7 +146,7 @@ def _sample_history(latency: ArmDifference, measured_at: Floats) -> tuple[GainPo
     )
 
 
-def _decide(trial: Trial, measurements: Measurements, gain: Interval | None) -> tuple[Verdict, str]:
+def _decide(trial: Trial, measurements: TrialMeasurements, gain: Interval | None) -> tuple[Verdict, str]:
     """Return the verdict and its reason."""
     units = "pods" if trial.design == "holdout" else "periods"
     pending = measurements.pending
@@ -216,7 +216,7 @@ def _explain_missing(arm: str, other_arm: str, units: str) -> str:
     )
 
 
-def _explain_too_few(trial: Trial, measurements: Measurements, units: str) -> str:
+def _explain_too_few(trial: Trial, measurements: TrialMeasurements, units: str) -> str:
     tuning = _choose_tuning(trial)
     scores = measurements.scores.drop_missing()
     n_scored = len(scores.values)
@@ -237,7 +237,7 @@ def _explain_too_few(trial: Trial, measurements: Measurements, units: str) -> st
 
 
 def _forecast_seconds(
-    trial: Trial, measurements: Measurements, latency: ArmDifference, now: datetime
+    trial: Trial, measurements: TrialMeasurements, latency: ArmDifference, now: datetime
 ) -> float | None:
     """Estimate the time to a verdict if the gain, the noise and the enrolment rate stay as they are.
 

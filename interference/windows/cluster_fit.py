@@ -21,7 +21,7 @@ from interference.windows.load.breadth import MIN_SERVICES, find_load_victims
 from interference.windows.load.cpu_inflation import estimate_cpu_inflation
 from interference.windows.load.curve import LoadFit, fit_load
 from interference.windows.panel.exposure import Activity
-from interference.windows.panel.overlaps import Overlaps
+from interference.windows.panel.overlaps import WindowOverlaps
 from interference.windows.panel.panel import Panel
 from interference.windows.panel.signals import (
     SignalRows,
@@ -61,7 +61,7 @@ class ClusterFit:
     activity: Activity
     latencies: Mapping[int, SignalRows]
     signals: Mapping[int, SignalRows]
-    overlaps: Mapping[int, Overlaps]
+    overlaps: Mapping[int, WindowOverlaps]
     first_fits: Mapping[int, WindowFit]
     fits: Mapping[int, WindowFit]
     tail_fits: Mapping[int, WindowFit]
@@ -205,7 +205,7 @@ class _FinalFits:
     """A workload's final fits. `overlaps` is None if those of the first fit still apply."""
 
     mean: WindowFit | None = None
-    overlaps: Overlaps | None = None
+    overlaps: WindowOverlaps | None = None
     tail: WindowFit | None = None
     load: LoadFit | None = None
     waiting: WaitFit | None = None
@@ -221,7 +221,7 @@ class _VictimFitter:
     crowding: Floats
     pod_sd: float = POD_SD
 
-    def fit_first(self, signal: SignalRows) -> tuple[WindowFit, Overlaps]:
+    def fit_first(self, signal: SignalRows) -> tuple[WindowFit, WindowOverlaps]:
         design, overlaps = self._build_design(signal)
         return fit_window_victim(design, may_be_quiet=True), overlaps
 
@@ -238,7 +238,7 @@ class _VictimFitter:
 
     def _fit_second(
         self, signal: SignalRows, first: WindowFit, shared: SharedSlowness
-    ) -> tuple[WindowFit, Overlaps | None]:
+    ) -> tuple[WindowFit, WindowOverlaps | None]:
         """Refit a victim. The neighbours of a quiet one (see `regression`) are tested again only if it lost rows."""
         if first.is_quiet and len(first.residual) == len(signal.rows):
             design = build_own_design(self.panel, self.activity, signal, self.crowding)
@@ -289,7 +289,7 @@ class _VictimFitter:
 
     def _build_design(
         self, signal: SignalRows, shared: SharedSlowness | None = None
-    ) -> tuple[WindowDesign, Overlaps]:
+    ) -> tuple[WindowDesign, WindowOverlaps]:
         design, overlaps = build_design(self.panel, self.activity, signal, self.crowding, self.options, shared)
         if signal.name == Signal.LATENCY:
             design = replace(design, pod_sd=self.pod_sd)

@@ -80,7 +80,7 @@ class WindowOptions:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Neighbours:
+class VictimNeighbours:
     """The workloads that shared a node with one victim.
 
     Attributes:
@@ -95,9 +95,9 @@ class Neighbours:
     varies: Mask
     usage: Floats
 
-    def select(self, kept: Mask) -> "Neighbours":
+    def select(self, kept: Mask) -> "VictimNeighbours":
         """Return only some of the neighbours."""
-        return Neighbours(
+        return VictimNeighbours(
             workload=self.workload[kept], usable=self.usable[kept], varies=self.varies[kept], usage=self.usage[kept]
         )
 
@@ -138,7 +138,7 @@ class WindowDesign:
     node: Ints
     node_classes: tuple[Ints, ...]
     windows_per_block: int
-    neighbours: Neighbours
+    neighbours: VictimNeighbours
     exposure: Singles
     covariates: Mapping[Part, Floats]
     peers: Floats
@@ -186,7 +186,7 @@ class Likelihood:
         assumed: Share of the precision's diagonal that rests on the priors of the covariates, shape (A, 3).
     """
 
-    neighbours: Neighbours
+    neighbours: VictimNeighbours
     precision: Singles
     shift: Floats
     inflation: Floats
@@ -233,7 +233,7 @@ class WindowFit:
     """
 
     victim: int
-    neighbours: Neighbours
+    neighbours: VictimNeighbours
     changes: MarginalLikelihoods
     levels: MarginalLikelihoods
     pods: MarginalLikelihoods

@@ -14,19 +14,19 @@ from featurestore.snapshot import Snapshot
 from jobs.runtime.manifest_pods import Manifest, describe_kinds, find_template_path, is_other_kind, read_manifests
 from pipeline.disk_records import (
     Capacity,
-    Claim,
     CsiNode,
     DiskPod,
     Drive,
     Reservation,
     StorageClass,
     Volume,
+    VolumeClaim,
     VolumeGroup,
 )
 from pipeline.errors import BadInput
 from pipeline.importers.json_yaml_reader import read_documents
 from pipeline.objects import disks as disk_parsing
-from rules.disks.inventory import DiskObjects, Inventory, Key, build_inventory
+from rules.disks.inventory import DiskIndex, DiskObjects, Key, build_inventory
 
 #: Kinds that may accompany a pod in its file. They represent objects that the cluster does not have yet.
 _COMPANION_KINDS = ("PersistentVolumeClaim", "StorageClass", "Volume", "Service")
@@ -40,7 +40,7 @@ _FIELD_BY_TYPE: Mapping[type, str] = {
     Drive: "drives",
     Volume: "volumes",
     VolumeGroup: "groups",
-    Claim: "claims",
+    VolumeClaim: "claims",
     StorageClass: "classes",
     DiskPod: "pods",
     CsiNode: "nodes",
@@ -52,7 +52,7 @@ _TYPE_BY_KIND: Mapping[str, type[disk_parsing.DiskRecord]] = {
     "Drive": Drive,
     "Volume": Volume,
     "LogicalVolumeGroup": VolumeGroup,
-    "PersistentVolumeClaim": Claim,
+    "PersistentVolumeClaim": VolumeClaim,
     "StorageClass": StorageClass,
     "Pod": DiskPod,
     "Node": CsiNode,
@@ -237,7 +237,7 @@ def inventory_from_objects(
     *,
     utilization: Mapping[str, float] | None = None,
     heavy_pods: frozenset[Key] = frozenset(),
-) -> Inventory:
+) -> DiskIndex:
     """Index the drives, volumes and claims among decoded Kubernetes objects, ignoring unrelated kinds.
 
     If two objects have the same kind, namespace and name, the last one wins.
@@ -250,7 +250,7 @@ def inventory_from_objects(
 
 def inventory_from_records(
     records: Iterable[disk_parsing.DiskRecord | None], utilization: Mapping[str, float], heavy_pods: frozenset[Key]
-) -> Inventory:
+) -> DiskIndex:
     """Build the inventory from parsed records. `rules.disks.inventory.DiskObjects` describes the other arguments."""
     by_field: dict[str, dict[object, Any]] = {field: {} for field in _FIELD_BY_TYPE.values()}
     for record in records:
@@ -265,7 +265,7 @@ def inventory_from_records(
     )
 
 
-def inventory_from_snapshot(snapshot: Snapshot, cluster: str, extra_objects: Iterable[object] = ()) -> Inventory:
+def inventory_from_snapshot(snapshot: Snapshot, cluster: str, extra_objects: Iterable[object] = ()) -> DiskIndex:
     """Index a cluster's drives, volumes and claims from a snapshot, adding those `extra_objects` that it lacks."""
     records = list(_snapshot_records(snapshot, cluster))
     utilization, heavy_pods = load_disk_usage(snapshot, cluster, records)
@@ -274,10 +274,10 @@ def inventory_from_snapshot(snapshot: Snapshot, cluster: str, extra_objects: Ite
     )
 
 
-def with_objects(inventory: Inventory, objects: Iterable[object]) -> Inventory:
+def with_objects(inventory: DiskIndex, objects: Iterable[object]) -> DiskIndex:
     """Return the index of storage objects with more Kubernetes objects added. Existing objects take precedence."""
     records = [record for entry in objects if (record := disk_parsing.parse_disk_object(entry)) is not None]
-    claims = [entry for entry in records if isinstance(entry, Claim) and not entry.volume]
+    claims = [entry for entry in records if isinstance(entry, VolumeClaim) and not entry.volume]
     if len(claims) == len(records):
         return with_claims(inventory, claims)
     current = inventory.objects
@@ -297,7 +297,7 @@ def parse_pod_with_claims(pod: Mapping[str, Any], namespace: str) -> DiskPod | N
     return record if isinstance(record, DiskPod) and record.claims else None
 
 
-def with_claims(inventory: Inventory, claims: Iterable[Claim]) -> Inventory:
+def with_claims(inventory: DiskIndex, claims: Iterable[VolumeClaim]) -> DiskIndex:
     """Add unbound claims to the inventory without rebuilding it. Existing claims take precedence."""
     added = {(claim.namespace, claim.name): claim for claim in claims}
     return replace(inventory, claims=ChainMap(inventory.claims, added)) if added else inventory  # type: ignore[arg-type]

@@ -14,10 +14,10 @@ from jobs.runtime.periodic import PeriodicTask
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.watch import WatchCache, WatchCacheGroup, namespaced_name
 from pipeline.collectors.disks import PATHS, parse_list_item
-from pipeline.disk_records import Claim, DiskPod, Reservation
+from pipeline.disk_records import DiskPod, Reservation, VolumeClaim
 from pipeline.errors import BadInput
 from pipeline.objects import disks as disk_parsing
-from rules.disks.inventory import Inventory
+from rules.disks.inventory import DiskIndex
 
 _Key = tuple[str, str]
 
@@ -38,7 +38,7 @@ class DiskCache(WatchCacheGroup):
 
     def __init__(self, client: KubernetesClient, cluster: str) -> None:
         self.client = client
-        self.inventory: Inventory | None = None
+        self.inventory: DiskIndex | None = None
         self._cluster = cluster
         self._snapshot: Snapshot | None = None
         self._built_from: tuple[int, object] = (-1, None)
@@ -81,7 +81,7 @@ class DiskCache(WatchCacheGroup):
         """Whether every watch has heard from the API server recently."""
         return all(cache.absent or cache.staleness() < _MAX_STALENESS_S for cache in self._caches.values())
 
-    def inventory_for(self, pod: DiskPod, timeout: float = _CLAIM_TIMEOUT_S) -> Inventory | None:
+    def inventory_for(self, pod: DiskPod, timeout: float = _CLAIM_TIMEOUT_S) -> DiskIndex | None:
         """Return the inventory, plus any of the pod's claims that are newer than it.
 
         Pods and their claims are often created together. Waiting up to `timeout` seconds for the claims avoids a
@@ -99,7 +99,7 @@ class DiskCache(WatchCacheGroup):
                 if (pod.namespace, name) not in inventory.claims
             }
             if all(fresh.values()) or time.monotonic() >= deadline:
-                return with_claims(inventory, [claim for claim in fresh.values() if isinstance(claim, Claim)])
+                return with_claims(inventory, [claim for claim in fresh.values() if isinstance(claim, VolumeClaim)])
             time.sleep(0.02)
             inventory = self.inventory
         return None

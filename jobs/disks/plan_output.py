@@ -5,11 +5,11 @@ from dataclasses import asdict
 from typing import Any
 
 from jobs.disks.inputs import PodInput
-from rules.disks.plan import Plan
+from rules.disks.plan import DrivePlan
 from rules.disks.replicas import ReplicaPlan
 
 
-def plan_document(plan: Plan) -> dict[str, Any]:
+def plan_document(plan: DrivePlan) -> dict[str, Any]:
     """Convert a plan to JSON values. The key ``waits`` is present only if the plan is postponed."""
     document = asdict(plan)
     if not plan.waits:
@@ -33,7 +33,7 @@ def workloads_document(workloads: Sequence[tuple[PodInput, Sequence[ReplicaPlan]
     return documents[0] if len(documents) == 1 else documents
 
 
-def plan_rows(pod: str, plan: Plan) -> Iterator[dict[str, object]]:
+def plan_rows(pod: str, plan: DrivePlan) -> Iterator[dict[str, object]]:
     """Yield a row per node with its drives or why none fit. Nodes that fit come first, by descending score."""
     if plan.waits:
         yield {

@@ -11,8 +11,8 @@ from jobs.disks.inventory_cache import DiskCache
 from pipeline.disk_records import DiskPod
 from pipeline.errors import BadInput
 from pipeline.objects import disks as disk_parsing
-from rules.disks.inventory import Inventory
-from rules.disks.plan import Plan, plan_volumes
+from rules.disks.inventory import DiskIndex
+from rules.disks.plan import DrivePlan, plan_volumes
 from rules.disks.replicas import ReplicaPlan, plan_replicas
 from rules.disks.volume_requests import PodVolumes
 
@@ -31,7 +31,7 @@ class DiskPlanner:
         self._served_cluster = served_cluster
         self._snapshot = snapshot
         self._cache = cache
-        self._snapshot_inventory: tuple[Snapshot, str, Inventory] | None = None
+        self._snapshot_inventory: tuple[Snapshot, str, DiskIndex] | None = None
         self._lock = Lock()
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
@@ -46,7 +46,7 @@ class DiskPlanner:
         *,
         objects: Iterable[Mapping[str, Any]] = (),
         cluster: str | None = None,
-    ) -> Plan:
+    ) -> DrivePlan:
         """Choose a drive for each of a pod's volumes on every candidate node, and score the nodes.
 
         `nodes` defaults to all nodes, and `cluster` to the served cluster. `objects` adds claims and storage classes
@@ -100,7 +100,7 @@ class DiskPlanner:
             return None
         return PodVolumes(source.pod, inputs.with_objects(inventory, source.extra_objects), self._settings.symmetric)
 
-    def _inventory(self, cluster: str | None, pod: DiskPod) -> Inventory:
+    def _inventory(self, cluster: str | None, pod: DiskPod) -> DiskIndex:
         """Return the latest index of a cluster's drives and volumes, including the pod's claims if they exist."""
         snapshot = self._snapshot()
         served = self._served_cluster(snapshot)
@@ -109,7 +109,7 @@ class DiskPlanner:
             return cached
         return self._inventory_of_snapshot(snapshot, name)
 
-    def _inventory_of_snapshot(self, snapshot: Snapshot, cluster: str) -> Inventory:
+    def _inventory_of_snapshot(self, snapshot: Snapshot, cluster: str) -> DiskIndex:
         with self._lock:  # One thread builds the inventory while the others wait.
             cached = self._snapshot_inventory
             if cached is None or cached[0] is not snapshot or cached[1] != cluster:

@@ -22,8 +22,8 @@ from pipeline.disk_records import DiskPod, Reservation
 from pipeline.errors import BadInput, SourceError
 from pipeline.objects.disks import parse_disk_object
 from rules.disks import automatic_taints
-from rules.disks.inventory import Inventory
-from rules.disks.plan import Plan, plan_volumes
+from rules.disks.inventory import DiskIndex
+from rules.disks.plan import DrivePlan, plan_volumes
 from rules.disks.reservations import decided_spec, matches_claims
 from rules.disks.taints import taint_of
 
@@ -46,7 +46,7 @@ class ReservationController:
     def __init__(
         self,
         api: KubernetesClient,
-        inventory: Callable[[], Inventory | None],
+        inventory: Callable[[], DiskIndex | None],
         *,
         sequential: bool = False,
         symmetric: bool = False,
@@ -63,7 +63,7 @@ class ReservationController:
         self._is_leader = is_leader
         self._grace = grace
         self._clock = clock
-        self._last_inventory: Inventory | None = None
+        self._last_inventory: DiskIndex | None = None
         self._pending_statuses: dict[str, tuple[str, float]] = {}
         self._pending_taints: dict[str, tuple[str, float]] = {}
         self._unused_since: dict[str, float] = {}
@@ -84,7 +84,7 @@ class ReservationController:
             except SourceError as error:
                 _log.warning("could not reconcile reservations; will retry", error=str(error))
 
-    def _decide_next(self, inventory: Inventory) -> None:
+    def _decide_next(self, inventory: DiskIndex) -> None:
         """Decide one reservation of the namespace that has waited longest, its withdrawals first."""
 
         def rank(reservation: Reservation) -> tuple[float, bool, bool]:
@@ -110,7 +110,7 @@ class ReservationController:
                 )
                 return
 
-    def _cache_has_writes(self, inventory: Inventory) -> bool:
+    def _cache_has_writes(self, inventory: DiskIndex) -> bool:
         """Return whether the cache shows this controller's recent writes, ignoring those that have timed out."""
         status = {reservation.name: reservation.status for reservation in inventory.objects.reservations}
         taints = (
@@ -141,7 +141,7 @@ class ReservationController:
         )
         self._retries[name] = (attempts, self._clock() + delay)
 
-    def _decide(self, reservation: Reservation, inventory: Inventory) -> bool:
+    def _decide(self, reservation: Reservation, inventory: DiskIndex) -> bool:
         """Grant or reject one request for drive space, and return whether the result was saved."""
         path = api_paths.RESERVATIONS.path(None, reservation.name)
         current: dict[str, Any] = msgspec.json.decode(self._api.get(path))
@@ -169,13 +169,13 @@ class ReservationController:
         _log.info("reservation decided", reservation=reservation.name, status=decided["Status"])
         return True
 
-    def _plan(self, reservation: Reservation, inventory: Inventory) -> Plan:
+    def _plan(self, reservation: Reservation, inventory: DiskIndex) -> DrivePlan:
         """Plan a reservation's volumes on the requested nodes, or withdraw one that has been granted."""
         pod = _find_pod(reservation, inventory)
         if pod is None or reservation.status == "RESERVED":
-            return Plan("REJECTED")
+            return DrivePlan("REJECTED")
         if not matches_claims(reservation, pod, inventory) or _shares_claim(reservation, inventory):
-            return Plan("REJECTED")  # The extender requests it again, with the claims of that time.
+            return DrivePlan("REJECTED")  # The extender requests it again, with the claims of that time.
         nodes = [inventory.node_names.get(node_id, node_id) for node_id in reservation.requested]
         try:
             plan = plan_volumes(pod, inventory, nodes, sequential=self._sequential, symmetric=self._symmetric)
@@ -184,9 +184,9 @@ class ReservationController:
             return plan
         except BadInput as error:
             _log.warning("reservation rejected", reservation=reservation.name, error=str(error))
-            return Plan("REJECTED")
+            return DrivePlan("REJECTED")
 
-    def _reconcile_taints(self, inventory: Inventory) -> None:
+    def _reconcile_taints(self, inventory: DiskIndex) -> None:
         if inventory is self._last_inventory and not self._unused_since:
             return
         now = self._clock()
@@ -209,12 +209,12 @@ class ReservationController:
         self._last_inventory = inventory
 
 
-def _find_pod(reservation: Reservation, inventory: Inventory) -> DiskPod | None:
+def _find_pod(reservation: Reservation, inventory: DiskIndex) -> DiskPod | None:
     name = reservation.name.removeprefix(f"{reservation.namespace}-")
     return inventory.pods.get((reservation.namespace, name))
 
 
-def _needs_decision(reservation: Reservation, inventory: Inventory) -> bool:
+def _needs_decision(reservation: Reservation, inventory: DiskIndex) -> bool:
     """Return whether a reservation is requested, or has been granted and is no longer needed."""
     if reservation.status == "RESERVED":
         pod = _find_pod(reservation, inventory)
@@ -222,7 +222,7 @@ def _needs_decision(reservation: Reservation, inventory: Inventory) -> bool:
     return reservation.status == "REQUESTED"
 
 
-def _shares_claim(reservation: Reservation, inventory: Inventory) -> bool:
+def _shares_claim(reservation: Reservation, inventory: DiskIndex) -> bool:
     """Return whether a granted reservation already holds space for one of the requested claims."""
     claims = {reserved.request.name for reserved in reservation.requests}
     return any(

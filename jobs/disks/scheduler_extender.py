@@ -16,8 +16,8 @@ from pipeline.disk_records import DiskPod, Reservation
 from pipeline.errors import BadInput, SourceError
 from pipeline.objects import disks as disk_parsing
 from rules.disks.annotations import parse_affinities
-from rules.disks.inventory import Inventory
-from rules.disks.plan import MAX_SCORE, Plan, check_satisfiable, plan_volumes, score_nodes
+from rules.disks.inventory import DiskIndex
+from rules.disks.plan import MAX_SCORE, DrivePlan, check_satisfiable, plan_volumes, score_nodes
 from rules.disks.reservations import ExtenderStep, matches_claims, next_step, requested_spec, reservation_name
 from rules.disks.volume_requests import volume_requests
 
@@ -58,7 +58,7 @@ class HostPriority(msgspec.Struct):
 class PlanFunction(Protocol):
     """A function that chooses drives for a pod's volumes on each of the named nodes."""
 
-    def __call__(self, pod: dict[str, Any], nodes: list[str], /) -> Plan:
+    def __call__(self, pod: dict[str, Any], nodes: list[str], /) -> DrivePlan:
         """Choose drives for the pod's volumes on each node. Raises `BadInput` for invalid annotations."""
         ...
 
@@ -127,13 +127,13 @@ class ReservingPlanner:
     """Reserves drive space for each pod, and lets the scheduler use only the nodes where that succeeded."""
 
     def __init__(
-        self, api: KubernetesClient, inventory_for: Callable[[DiskPod], Inventory | None], *, symmetric: bool = False
+        self, api: KubernetesClient, inventory_for: Callable[[DiskPod], DiskIndex | None], *, symmetric: bool = False
     ) -> None:
         self._api = api
         self._inventory_for = inventory_for
         self._symmetric = symmetric
 
-    def __call__(self, pod: Mapping[str, Any], nodes: list[str]) -> Plan:
+    def __call__(self, pod: Mapping[str, Any], nodes: list[str]) -> DrivePlan:
         """Return the drives reserved for a pod's volumes on each node, requesting a reservation if needed.
 
         The status is REQUEUE until the controller has reserved one of the nodes.
@@ -146,12 +146,12 @@ class ReservingPlanner:
             raise BadInput(f"kind {pod.get('kind')!r}: not a Pod")
         inventory = self._inventory_for(disk_pod)
         if inventory is None:
-            return Plan("REQUEUE", waits=("the disk cache to sync",))
+            return DrivePlan("REQUEUE", waits=("the disk cache to sync",))
         volumes = volume_requests(disk_pod, inventory)
         affinities = parse_affinities(disk_pod.annotations, disk_pod.namespace)
         check_satisfiable(affinities, volumes)
         if volumes.missing:
-            return Plan("REQUEUE", waits=volumes.missing)
+            return DrivePlan("REQUEUE", waits=volumes.missing)
         if not volumes.requests:
             return plan_volumes(disk_pod, inventory, nodes)
         name = reservation_name(disk_pod.namespace, disk_pod.name)
@@ -160,7 +160,7 @@ class ReservingPlanner:
         )
         # A rejected reservation holds nothing, so a pod of another namespace can take over its name.
         if reservation and reservation.status != "REJECTED" and reservation.namespace not in ("", disk_pod.namespace):
-            return Plan("REQUEUE", waits=(f"reservation {name}, which belongs to another namespace",))
+            return DrivePlan("REQUEUE", waits=(f"reservation {name}, which belongs to another namespace",))
         step = next_step(reservation, nodes, inventory.node_ids)
         if step.error:
             raise BadInput(step.error)
@@ -173,11 +173,11 @@ class ReservingPlanner:
             spec = requested_spec(disk_pod.namespace, volumes.requests, node_ids, affinities)
             self._write(reservation, name, spec)
         if not step.passed:
-            return Plan("REQUEUE", waits=(f"reservation {name}",))
+            return DrivePlan("REQUEUE", waits=(f"reservation {name}",))
         # The reservation fixes the capacities. A fresh plan supplies the violations and failure reasons.
         current = plan_volumes(disk_pod, inventory, nodes, symmetric=self._symmetric)
         violations = {node: len(current.violated.get(node, ())) for node in step.passed}
-        return Plan(
+        return DrivePlan(
             "RESERVED",
             plan={node: _reserved_capacities(node, reservation, inventory) for node in step.passed},
             violated={node: current.violated[node] for node in step.passed if node in current.violated},
@@ -207,7 +207,7 @@ class ReservingPlanner:
                 _log.warning("could not write a reservation", reservation=name, error=str(error))
 
 
-def _reserved_capacities(node: str, reservation: Reservation | None, inventory: Inventory) -> Mapping[str, str]:
+def _reserved_capacities(node: str, reservation: Reservation | None, inventory: DiskIndex) -> Mapping[str, str]:
     """Map each volume request to the AvailableCapacity object (free drive space) reserved for it on a node."""
     on_node = {capacity.name for capacity in inventory.capacities_by_node.get(node, ())}
     return {

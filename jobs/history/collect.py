@@ -22,7 +22,7 @@ from featurestore.store import decision_spool, gaps, ingest, queries
 from featurestore.store.database import Store
 from featurestore.store.ingest import IngestResult
 from jobs.config import ClusterSettings, Settings
-from jobs.history.sources import SOURCES, Collector, Source, configured_sources, reconcile_action_pods
+from jobs.history.sources import SOURCES, CollectedSource, Collector, configured_sources, reconcile_action_pods
 from jobs.history.window_collection import configured_window_sources
 from pipeline.collectors.windows.cluster_selection import SeveralClusters
 from pipeline.errors import BadInput, ColocationError, SourceError
@@ -107,7 +107,9 @@ def run(
         raise BadInput(f"clusters: no cluster is configured to collect {', '.join(only)}")
     with ThreadPoolExecutor(_MAX_CONCURRENT_SOURCES) as pool:
 
-        def collect_one(cluster: str, source: Source, after: list[Future[CollectionResult]]) -> CollectionResult:
+        def collect_one(
+            cluster: str, source: CollectedSource, after: list[Future[CollectionResult]]
+        ) -> CollectionResult:
             wait(after)
             outcome = _collect_source(settings, cluster, source, store, now)
             progress(outcome)
@@ -193,7 +195,7 @@ def _select_clusters(settings: Settings, names: Sequence[str]) -> list[ClusterSe
 
 
 def _collect_source(
-    settings: Settings, cluster: str, source: Source, store: Store, now: Callable[[], datetime]
+    settings: Settings, cluster: str, source: CollectedSource, store: Store, now: Callable[[], datetime]
 ) -> CollectionResult:
     started = now()
     report = _SourceReport(source.skip_reason)
@@ -266,7 +268,7 @@ class _SourceCollection:
 
     settings: Settings
     cluster: str
-    source: Source
+    source: CollectedSource
     store: Store
     started: datetime
     collector: Collector

@@ -39,7 +39,7 @@ Collector = Callable[[Period, Path], Batch]
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class CollectedSource:
     """One kind of data to collect from one cluster.
 
     Attributes:
@@ -89,7 +89,7 @@ _INCOMPLETE_SLICE = timedelta(minutes=6)
 _LOG_SLICE = timedelta(days=3650)
 
 
-def configured_sources(settings: Settings, cluster: ClusterSettings, store: Store) -> Iterator[Source]:
+def configured_sources(settings: Settings, cluster: ClusterSettings, store: Store) -> Iterator[CollectedSource]:
     """Yield a cluster's configured sources in the order of `SOURCES`, except ``windows``.
 
     No server is contacted until a source's `open_collector` is entered.
@@ -98,12 +98,12 @@ def configured_sources(settings: Settings, cluster: ClusterSettings, store: Stor
         disabled = {"disks": not settings.disks.collect, "regions": not settings.streams.collect}
         for name, collect in _list_kubernetes_collectors(cluster.kubernetes, store, cluster).items():
             if not disabled.get(name):
-                yield Source(name, "", None, partial(_kubernetes_source, cluster.kubernetes, collect))
+                yield CollectedSource(name, "", None, partial(_kubernetes_source, cluster.kubernetes, collect))
     if cluster.prometheus is not None:
         drives = store.read(lambda con: queries.has_drives(con, cluster.name))
         for scope, usage in _USAGE_COLLECTORS.items():
             if scope == "drive" and not drives:  # drive usage is useless without drives
-                yield Source(
+                yield CollectedSource(
                     "usage",
                     scope,
                     None,
@@ -112,18 +112,18 @@ def configured_sources(settings: Settings, cluster: ClusterSettings, store: Stor
                 )
                 continue
             opened = partial(_usage_source, cluster.prometheus, settings.schedule.step, usage, store, cluster.name)
-            yield Source("usage", scope, _USAGE_SLICE, opened)
+            yield CollectedSource("usage", scope, _USAGE_SLICE, opened)
     if cluster.openwhisk is not None:
         for namespace in cluster.openwhisk.namespaces:
             pages = partial(_activations_source, cluster.openwhisk, namespace)
             resume = partial(_resume_activations, settings, cluster.name, cluster.openwhisk, namespace, store)
             late = partial(_find_long_activations, settings, cluster.name, cluster.openwhisk, namespace, store)
-            yield Source(
+            yield CollectedSource(
                 "activations", namespace.name, _ACTIVATIONS_SLICE, pages, resume_from=resume, list_incomplete=late
             )
     if cluster.kubernetes is not None and cluster.invoker_namespace:
         logs = partial(_invoker_log_source, cluster.kubernetes, cluster.invoker_namespace, settings.schedule.overlap)
-        yield Source("invoker-logs", "", _LOG_SLICE, logs)
+        yield CollectedSource("invoker-logs", "", _LOG_SLICE, logs)
 
 
 def read_functions(store: Store, cluster: ClusterSettings) -> FunctionIndex:

@@ -21,7 +21,7 @@ from jobs.config.client_factories import connect_kubernetes, connect_prometheus,
 from jobs.history.findings_update import assess_and_publish
 from jobs.history.incident_search import CONTEXT_S, IncidentSearch
 from jobs.history.news import find_news
-from jobs.history.sources import Collector, Source, read_functions
+from jobs.history.sources import CollectedSource, Collector, read_functions
 from pipeline.collectors import missing_usage, workloads
 from pipeline.collectors.kubernetes_helpers import rows_to_table
 from pipeline.collectors.windows.collector import collect_windows, list_seen_metrics
@@ -92,12 +92,12 @@ def read_known_cluster(
 
 def configured_window_sources(
     settings: Settings, cluster: ClusterSettings, store: Store, clock: _Clock
-) -> Iterator[Source]:
+) -> Iterator[CollectedSource]:
     """Yield the ``windows`` source, if the cluster has a Prometheus server and the source is enabled."""
     if cluster.prometheus is not None and cluster.prometheus.windows:
         arguments = (settings, cluster, cluster.prometheus, store)
         resume = partial(_resume_windows, *arguments)
-        yield Source("windows", "", _SLICE, partial(_open_collector, *arguments, clock), resume_from=resume)
+        yield CollectedSource("windows", "", _SLICE, partial(_open_collector, *arguments, clock), resume_from=resume)
 
 
 def _resume_windows(

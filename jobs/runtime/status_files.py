@@ -17,7 +17,7 @@ STATUS_FILE = "supervisor.json"
 REGIONS_FILE = "regions.arrow"
 
 
-class JobStatus(msgspec.Struct):
+class ScheduledJobStatus(msgspec.Struct):
     """Statistics of one scheduled job since the supervisor started. Times are epoch seconds, or 0 for never.
 
     `runs` counts runs by outcome (``ok``, ``partial``, ``failed``, ``timeout``). `missed` counts starts that were
@@ -110,14 +110,14 @@ class WriterStatus(msgspec.Struct):
     waiting: int = 0
 
 
-class Status(msgspec.Struct):
+class SupervisorStatus(msgspec.Struct):
     """The content of the supervisor's status file: scheduled jobs, data sources, watches and counters.
 
     `written` is the time of the last update, in epoch seconds.
     """
 
     written: float = 0.0
-    jobs: dict[str, JobStatus] = msgspec.field(default_factory=dict)
+    jobs: dict[str, ScheduledJobStatus] = msgspec.field(default_factory=dict)
     health: list[SourceHealth] = msgspec.field(default_factory=list)
     watches: list[WatchStatus] = msgspec.field(default_factory=list)
     restarts: int = 0
@@ -131,16 +131,16 @@ class Status(msgspec.Struct):
     gaps: list[GapSummary] = msgspec.field(default_factory=list)
 
 
-_decoder = msgspec.json.Decoder(Status)
+_decoder = msgspec.json.Decoder(SupervisorStatus)
 
 
-def write_status(status: Status, path: Path) -> None:
+def write_status(status: SupervisorStatus, path: Path) -> None:
     """Write the status file atomically."""
     with atomic_write(path) as file:
         file.write(msgspec.json.encode(status))
 
 
-def read_status(path: Path | None) -> Status | None:
+def read_status(path: Path | None) -> SupervisorStatus | None:
     """Read the status file. Returns None if it is missing or cannot be decoded."""
     if path is None:
         return None
@@ -181,12 +181,12 @@ def merge_health(*reports: Iterable[SourceHealth]) -> list[SourceHealth]:
     return [latest[key] for key in sorted(latest)]
 
 
-def read_shared_status(directory: Path | None) -> Status | None:
+def read_shared_status(directory: Path | None) -> SupervisorStatus | None:
     """Read the status from the supervisor's shared directory. Returns None if there is no supervisor."""
     return None if directory is None else read_status(directory / STATUS_FILE)
 
 
-def latest_health(snapshot: Snapshot, status: Status | None) -> list[SourceHealth]:
+def latest_health(snapshot: Snapshot, status: SupervisorStatus | None) -> list[SourceHealth]:
     """Return the health of each source, from the snapshot or the supervisor, whichever is newer."""
     return merge_health(health_from_table(snapshot["health"]), status.health if status else ())
 

@@ -25,7 +25,7 @@ class StatusWriter:
         self._path = path
         self._now = now
         self._lock = Lock()
-        self._status = status_files.Status(jobs={name: status_files.JobStatus() for name in names})
+        self._status = status_files.SupervisorStatus(jobs={name: status_files.ScheduledJobStatus() for name in names})
         self._write()
 
     def job_started(self, name: str) -> None:

@@ -26,7 +26,7 @@ from jobs.streams.api_objects import (
 )
 from jobs.streams.hosts import inputs, pool_nodes
 from jobs.streams.hosts.evaluation import SEARCH_TIME_LIMIT, JobEvaluation, evaluate_job, stranded_pes
-from jobs.streams.hosts.inputs import ClusterState
+from jobs.streams.hosts.inputs import HostState
 from jobs.streams.job_file import JobDefinition, parse_resource
 from jobs.streams.pod_security import restrict_pod
 from jobs.streams.processing_elements import Element
@@ -185,7 +185,7 @@ def _roll_back(client: KubernetesClient, name: str, namespace: str) -> None:
         _log.error("could not remove a partly created job; run colocate streams cancel", job=name, error=str(error))
 
 
-def _name_problems(definition: JobDefinition, existing: Json | None, state: ClusterState) -> Iterator[Conflict]:
+def _name_problems(definition: JobDefinition, existing: Json | None, state: HostState) -> Iterator[Conflict]:
     job = definition.job
     if existing is not None:
         old = parse_resource(existing)
@@ -197,7 +197,7 @@ def _name_problems(definition: JobDefinition, existing: Json | None, state: Clus
         yield make_conflict("name-in-use", (), (), message)
 
 
-def _placement_problems(evaluation: JobEvaluation, state: ClusterState, options: Options) -> Iterator[Conflict]:
+def _placement_problems(evaluation: JobEvaluation, state: HostState, options: Options) -> Iterator[Conflict]:
     yield from evaluation.conflicts
     job = evaluation.job
     pools = ", ".join(pool.description for pool in job.pools.values() if pool.sized)
@@ -253,7 +253,7 @@ def _synchronize(
     definition: JobDefinition,
     resource: Json,
     options: Options,
-    first_attempt: tuple[JobEvaluation, ClusterState] | None = None,
+    first_attempt: tuple[JobEvaluation, HostState] | None = None,
 ) -> LaunchResult:
     """Place a job in the current cluster, and bring its nodes, pools, PEs and pods in line with that placement."""
     job = definition.job
@@ -285,7 +285,7 @@ def _launch_pods(
     definition: JobDefinition,
     resource: Json,
     evaluation: JobEvaluation,
-    state: ClusterState,
+    state: HostState,
     options: Options,
 ) -> int:
     """Give each PE the planned manifest, launch those without a usable pod, and return their number."""

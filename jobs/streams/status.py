@@ -31,7 +31,7 @@ class PeStatus:
 
 
 @dataclass(frozen=True, slots=True)
-class RegionStatus:
+class RegionHealth:
     """The state of one consistent region. `why` is empty if it is healthy."""
 
     region: int
@@ -50,7 +50,7 @@ class JobStatus:
     namespace: str
     healthy: bool
     pes: Sequence[PeStatus]
-    regions: Sequence[RegionStatus]
+    regions: Sequence[RegionHealth]
 
 
 def read_status(client: KubernetesClient, resource: Mapping[str, Any], now: datetime) -> JobStatus:
@@ -73,7 +73,7 @@ def read_status(client: KubernetesClient, resource: Mapping[str, Any], now: date
     for entry in spec.get("consistentRegions") or ():
         missing = "its ConsistentRegion is missing; submit the job again"
         by_index.setdefault(
-            entry["regionIndex"], RegionStatus(entry["regionIndex"], "", False, 0, entry["pesInRegion"], missing)
+            entry["regionIndex"], RegionHealth(entry["regionIndex"], "", False, 0, entry["pesInRegion"], missing)
         )
     healthy = not any(pe.why for pe in pes.values()) and all(region.healthy for region in by_index.values())
     return JobStatus(name, namespace, healthy, list(pes.values()), [by_index[index] for index in sorted(by_index)])
@@ -123,7 +123,7 @@ def _operator_problem(client: KubernetesClient, job: str, namespace: str, now: d
     return f"no region operator is running (add the namespace to streams.namespaces, or run {command})"
 
 
-def _describe_region(resource: Mapping[str, Any], pes: Mapping[int, PeStatus], operator_problem: str) -> RegionStatus:
+def _describe_region(resource: Mapping[str, Any], pes: Mapping[int, PeStatus], operator_problem: str) -> RegionHealth:
     spec = resource["spec"]
     status = resource.get("status") or {}
     state = status.get("state", "")
@@ -136,6 +136,6 @@ def _describe_region(resource: Mapping[str, Any], pes: Mapping[int, PeStatus], o
     if not reasons and not status.get("regionHealthy"):
         reasons.append("all PEs are ready, but the region operator has not confirmed that yet")
     last_completed = status.get("lastCompletedSeqID", 0)
-    return RegionStatus(
+    return RegionHealth(
         spec["regionIndex"], state, not reasons, last_completed, spec["pesInRegion"], "; ".join(reasons)
     )

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 from pipeline.clients import api_paths
 from pipeline.collectors.kubernetes_helpers import canonical_json, parse_items, rows_to_table
 from pipeline.errors import SourceError
-from pipeline.objects.regions import Region, Span, parse_region
+from pipeline.objects.regions import CollectedRegion, CollectedSpan, parse_region
 from pipeline.records import Batch
 from pipeline.schemas import REGIONS
 from pipeline.source_interfaces import ListObjects
@@ -33,7 +33,7 @@ def collect(list_objects: ListObjects, at: datetime) -> Batch:
     )
 
 
-def _row(region: Region) -> tuple[object, ...]:
+def _row(region: CollectedRegion) -> tuple[object, ...]:
     state = region.state
     return (
         region.namespace,
@@ -59,7 +59,7 @@ def _row(region: Region) -> tuple[object, ...]:
     )
 
 
-def _spans(kind: str, spans: tuple[Span, ...]) -> Iterator[dict[str, object]]:
+def _spans(kind: str, spans: tuple[CollectedSpan, ...]) -> Iterator[dict[str, object]]:
     for span in spans:
         yield {"kind": kind, "seq": span.seq_id, "started": span.started_at, "milliseconds": span.milliseconds}
 

@@ -67,7 +67,7 @@ class CurrentPod(NamedTuple):
     addresses: tuple[PodAddress, ...] = ()
 
 
-class Service(NamedTuple):
+class ServiceTargets(NamedTuple):
     """The workloads that a Service selects, its addresses, and the numbers and names of its ports."""
 
     workloads: frozenset[Workload]
@@ -93,7 +93,7 @@ class ClusterObjects:
     pods: Mapping[PodName, CurrentPod] = field(default_factory=dict)
     rejected: tuple[Rejection, ...] = ()
     failures: tuple[SourceError, ...] = ()
-    services: Mapping[tuple[str, str], Service] | None = None
+    services: Mapping[tuple[str, str], ServiceTargets] | None = None
 
 
 class _OwnerObject(msgspec.Struct):
@@ -226,7 +226,7 @@ def list_owners(list_objects: ListObjects, path: str) -> tuple[tuple[msgspec.Raw
 
 def _read_services(
     list_objects: ListObjects, running: _Members, declared: _Members
-) -> dict[tuple[str, str], Service] | None:
+) -> dict[tuple[str, str], ServiceTargets] | None:
     """Match each Service with the running pods, or else with the templates. Return None if the list fails."""
 
     def select(members: Mapping[Workload, list[Labels]], selector: Labels) -> frozenset[Workload]:
@@ -234,7 +234,7 @@ def _read_services(
             workload for workload, pods in members.items() if any(selector.items() <= pod.items() for pod in pods)
         )
 
-    def parse_service(item: msgspec.Raw) -> tuple[tuple[str, str], Service]:
+    def parse_service(item: msgspec.Raw) -> tuple[tuple[str, str], ServiceTargets]:
         service = api_structs.decode(_SERVICE_DECODER, "service", item)
         namespace = service.metadata.namespace or ""
         spec = service.spec or _ServiceSpec()
@@ -244,7 +244,7 @@ def _read_services(
             selected = selected or select(declared.get(namespace, {}), spec.selector)
         cluster_ips = {spec.cluster_ip or "", *(spec.cluster_ips or ())} - {"", "None"}
         ports = frozenset(str(name) for port in spec.ports or () for name in (port.port, port.name) if name)
-        return (namespace, service.metadata.name or ""), Service(selected, tuple(sorted(cluster_ips)), ports)
+        return (namespace, service.metadata.name or ""), ServiceTargets(selected, tuple(sorted(cluster_ips)), ports)
 
     try:
         items = list_objects(api_paths.SERVICES.path()).items

@@ -68,7 +68,7 @@ class Selector(_Wire, frozen=True):
     match_expressions: list[LabelRequirement] | None = None
 
 
-class PodTerm(_Wire, frozen=True):
+class ApiPodTerm(_Wire, frozen=True):
     """A pod affinity or anti-affinity term."""
 
     label_selector: Selector | None = None
@@ -82,7 +82,7 @@ class PodTerm(_Wire, frozen=True):
 class PodTerms(_Wire, frozen=True):
     """The required terms of ``podAffinity`` or ``podAntiAffinity``."""
 
-    required_during_scheduling_ignored_during_execution: list[PodTerm] | None = None
+    required_during_scheduling_ignored_during_execution: list[ApiPodTerm] | None = None
 
 
 class Affinity(_Wire, frozen=True):
@@ -92,7 +92,7 @@ class Affinity(_Wire, frozen=True):
     pod_anti_affinity: PodTerms | None = None
 
 
-class SpreadConstraint(_Wire, frozen=True):
+class ApiSpreadConstraint(_Wire, frozen=True):
     """A topology spread constraint."""
 
     label_selector: Selector | None = None
@@ -116,7 +116,7 @@ class PodSpec(_Wire, frozen=True):
     tolerations: list[dict[str, Any]] | None = None
     priority: int | None = None
     affinity: Affinity | None = None
-    topology_spread_constraints: list[SpreadConstraint] | None = None
+    topology_spread_constraints: list[ApiSpreadConstraint] | None = None
 
 
 class Condition(_Wire, frozen=True):

@@ -13,7 +13,6 @@ from pipeline.disk_records import (
     DRIVER,
     Capacity,
     CapacityRequest,
-    Claim,
     CsiNode,
     DiskPod,
     Drive,
@@ -21,6 +20,7 @@ from pipeline.disk_records import (
     ReservedRequest,
     StorageClass,
     Volume,
+    VolumeClaim,
     VolumeGroup,
 )
 from pipeline.errors import BadInput
@@ -30,7 +30,7 @@ GROUP: Final = "csi-baremetal.dell.com"
 #: Node label or annotation that contains the driver's ID of the node.
 NODE_KEY: Final = "nodes.csi-baremetal.dell.com/uuid"
 
-DiskRecord = Capacity | Reservation | Drive | Volume | VolumeGroup | Claim | StorageClass | DiskPod | CsiNode
+DiskRecord = Capacity | Reservation | Drive | Volume | VolumeGroup | VolumeClaim | StorageClass | DiskPod | CsiNode
 
 
 class _Object(msgspec.Struct, frozen=True, rename="camel"):
@@ -193,17 +193,17 @@ def _group(meta: _Fields, spec: _Fields, parsed: _Object) -> VolumeGroup:
     return VolumeGroup(name, spec.string("Node"), spec.strings("Locations"), spec.bytes("Size"))
 
 
-def _claim(meta: _Fields, spec: _Fields, parsed: _Object) -> Claim:
+def _claim(meta: _Fields, spec: _Fields, parsed: _Object) -> VolumeClaim:
     return _build_claim(meta, spec, meta.string("name"), meta.string("namespace") or "default", parsed.status or {})
 
 
-def _build_claim(meta: _Fields, spec: _Fields, name: str, namespace: str, status: Mapping[str, Any]) -> Claim:
+def _build_claim(meta: _Fields, spec: _Fields, name: str, namespace: str, status: Mapping[str, Any]) -> VolumeClaim:
     field = f"{spec.path}: resources.requests.storage"
     storage = spec.child("resources").child("requests").values.get("storage")
     class_name = None if spec.values.get("storageClassName") is None else spec.string("storageClassName")
     # Kubernetes and its quotas prefer the deprecated annotation.
     class_name = meta.labels("annotations").get("volume.beta.kubernetes.io/storage-class", class_name)
-    return Claim(
+    return VolumeClaim(
         name=name,
         namespace=namespace,
         storage_class=class_name,
@@ -224,7 +224,7 @@ def _pod(meta: _Fields, spec: _Fields, parsed: _Object) -> DiskPod:
     name = meta.string("name")
     namespace = meta.string("namespace") or "default"
     claims: list[str] = []
-    templates: list[Claim] = []
+    templates: list[VolumeClaim] = []
     for volume in spec.children("volumes"):
         claim = volume.child("persistentVolumeClaim").string("claimName")
         if claim:

@@ -9,7 +9,7 @@ import msgspec
 from pipeline.errors import BadInput
 from pipeline.objects import api_structs
 from pipeline.objects.pod_resources import total_limits, total_requests
-from pipeline.records import Labels, Pod, PodSelection, Requirement, SpreadConstraint
+from pipeline.records import Labels, Pod, PodSelection, SelectorRequirement, SpreadConstraint
 
 #: Value of `Pod.created` for a pod that does not exist yet, such as a manifest or a pod under admission.
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -123,12 +123,12 @@ def parse_preferred_affinity(
     """Yield the preferred pod affinity terms in ``spec.affinity``. The weights of anti-affinity are negative."""
     for kind, sign in (("podAffinity", 1), ("podAntiAffinity", -1)):
         for entry in (affinity.get(kind) or {}).get("preferredDuringSchedulingIgnoredDuringExecution") or ():
-            term = api_structs.convert(api_structs.PodTerm, "pod", entry.get("podAffinityTerm"))
+            term = api_structs.convert(api_structs.ApiPodTerm, "pod", entry.get("podAffinityTerm"))
             yield sign * entry.get("weight", 0), _selection(term, namespace, labels)
 
 
 def parse_spread_constraints(
-    constraints: Iterable[api_structs.SpreadConstraint], labels: Labels
+    constraints: Iterable[api_structs.ApiSpreadConstraint], labels: Labels
 ) -> Iterator[SpreadConstraint]:
     """Yield the topology spread constraints that are required (``DoNotSchedule``)."""
     for constraint in constraints:
@@ -149,7 +149,7 @@ def _required_terms(terms: api_structs.PodTerms | None, namespace: str, labels: 
     return () if is_excessive(selections) else selections
 
 
-def _selection(term: api_structs.PodTerm, namespace: str, labels: Labels) -> PodSelection:
+def _selection(term: api_structs.ApiPodTerm, namespace: str, labels: Labels) -> PodSelection:
     """Convert a pod affinity term. Without namespaces or a namespace selector, it applies to the pod's namespace."""
     named = tuple(term.namespaces or ())
     selector = term.namespace_selector
@@ -166,18 +166,18 @@ def _requirements(
     labels: Labels,
     match_keys: Iterable[str] | None = None,
     mismatch_keys: Iterable[str] | None = None,
-) -> tuple[Requirement, ...] | None:
+) -> tuple[SelectorRequirement, ...] | None:
     """Convert a label selector to a tuple of requirements, including ``matchLabelKeys`` and ``mismatchLabelKeys``."""
     if selector is None:
         return None
     return (
-        *(Requirement(key, "In", (value,)) for key, value in sorted((selector.match_labels or {}).items())),
+        *(SelectorRequirement(key, "In", (value,)) for key, value in sorted((selector.match_labels or {}).items())),
         *(
-            Requirement(expression.key, expression.operator, tuple(expression.values or ()))
+            SelectorRequirement(expression.key, expression.operator, tuple(expression.values or ()))
             for expression in selector.match_expressions or ()
         ),
         *(
-            Requirement(key, operator, (labels[key],))
+            SelectorRequirement(key, operator, (labels[key],))
             for operator, keys in (("In", match_keys), ("NotIn", mismatch_keys))
             for key in dict.fromkeys(keys or ())
             if key in labels

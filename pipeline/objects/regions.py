@@ -24,7 +24,7 @@ class _Spec(msgspec.Struct, rename="camel"):
     pes_in_region: list[_Int32] = []
 
 
-class Span(msgspec.Struct, frozen=True, rename="camel"):
+class CollectedSpan(msgspec.Struct, frozen=True, rename="camel"):
     """A completed checkpoint (drain) or reset of a stream job, with its start and duration in milliseconds."""
 
     seq_id: _Int64
@@ -47,8 +47,8 @@ class RegionState(msgspec.Struct, frozen=True, rename="camel"):
     last_reset_time: int = 0
     last_completed_drain: _Int64 = -1
     last_completed_reset: _Int64 = -1
-    recent_drains: tuple[Span, ...] = ()
-    recent_resets: tuple[Span, ...] = ()
+    recent_drains: tuple[CollectedSpan, ...] = ()
+    recent_resets: tuple[CollectedSpan, ...] = ()
 
 
 class _Object(msgspec.Struct):
@@ -57,7 +57,7 @@ class _Object(msgspec.Struct):
     status: RegionState | None = None
 
 
-class Region(msgspec.Struct, frozen=True):
+class CollectedRegion(msgspec.Struct, frozen=True):
     """A consistent region: the processes (`pes`) of a stream job that checkpoint and recover together."""
 
     namespace: str
@@ -73,7 +73,7 @@ _DECODER = msgspec.json.Decoder(_Object)
 _JOB_LABEL = "streams.ibm.com/job"
 
 
-def parse_region(raw: msgspec.Raw | bytes) -> Region:
+def parse_region(raw: msgspec.Raw | bytes) -> CollectedRegion:
     """Parse a ConsistentRegion resource from JSON. Raises `BadInput` if it is malformed."""
     try:
         resource: Any = _DECODER.decode(raw)
@@ -82,7 +82,7 @@ def parse_region(raw: msgspec.Raw | bytes) -> Region:
     meta = resource.metadata
     spec = resource.spec
     job = (meta.labels or {}).get(_JOB_LABEL) or meta.name.rpartition("-cr")[0]
-    return Region(
+    return CollectedRegion(
         meta.namespace,
         meta.name,
         job,

@@ -50,7 +50,7 @@ class Layout(NamedTuple):
     members: frozenset[str] = frozenset()
 
 
-class Outlook(NamedTuple):
+class LayoutForecast(NamedTuple):
     """The forecast for one layout. Arrays by workload are in the order of `ClusterLoad.workloads`.
 
     Attributes:
@@ -108,7 +108,7 @@ class Forecast:
             their usage and get less done.
 
     Attributes:
-        recorded_loss_s: What `Outlook.lost_s` is at the loads that were recorded.
+        recorded_loss_s: What `LayoutForecast.lost_s` is at the loads that were recorded.
         recorded_latency_s: All request time a day of the same services.
     """
 
@@ -116,7 +116,7 @@ class Forecast:
         self._load = load
         self._cluster = cluster
         self._today = today
-        self._outlooks: dict[Layout, Outlook] = {}
+        self._outlooks: dict[Layout, LayoutForecast] = {}
         self._stride = math.ceil(len(today.nodes) / _MAX_NODES)
         self._steps = int(load.step.max()) + 1
         self._inflation = max(float(np.median([curve.cpu_inflation for curve in load.curves.values()])), 0.0)
@@ -141,7 +141,7 @@ class Forecast:
         self._other_pod = pod[~is_service]
         self._describe_services()
 
-    def predict(self, layouts: Sequence[Layout]) -> list[Outlook]:
+    def predict(self, layouts: Sequence[Layout]) -> list[LayoutForecast]:
         """Return the outlook of each layout. Several layouts at once take little longer than one."""
         if missing := [layout for layout in dict.fromkeys(layouts) if layout not in self._outlooks]:
             sample = self._sample_nodes(missing)
@@ -151,7 +151,7 @@ class Forecast:
             self._outlooks.update(zip(missing, outlooks, strict=True))
         return [self._outlooks[layout] for layout in layouts]
 
-    def _judge(self, sample: _Sample, placements: Ints, pending: Floats) -> list[Outlook]:
+    def _judge(self, sample: _Sample, placements: Ints, pending: Floats) -> list[LayoutForecast]:
         """Turn the result of `_place` into the outlook of each layout."""
         capacities = {node.name: node.capacity["cpu"] for node in self._cluster.state.nodes}
         sizes = np.array([capacities[name] for name in self._cluster.view.nodes.names])
@@ -162,7 +162,7 @@ class Forecast:
             lost_s = self._stride * (latency - self._calm_by_workload) @ self._has_curve
             mean_latency = latency.mean(0)
             slowdown = (mean_latency @ self._to_seconds) / (self._calm_by_workload @ self._to_seconds) - 1
-            outlooks.append(Outlook(lost_s, mean_latency, throughput.mean(0), pending[position], slowdown))
+            outlooks.append(LayoutForecast(lost_s, mean_latency, throughput.mean(0), pending[position], slowdown))
         return outlooks
 
     def _order_events(self, rng: np.random.Generator) -> list[_Event]:
@@ -294,7 +294,7 @@ class Forecast:
         return placements.transpose(1, 2, 0), pending.mean(axis=1) / len(placements)
 
     def _read_curves(self, node_of_pod: Ints, node_cores: Floats) -> tuple[Floats, Floats]:
-        """Return `Outlook.latency` and `Outlook.throughput` for one placement. A cell is one node in one step."""
+        """Return the forecast's latency and throughput for one placement. A cell is one node in one step."""
         load = self._load
         capacity = np.repeat(np.maximum(node_cores, 1e-9), self._steps)
         service_cell = node_of_pod[self._service_pod] * self._steps + load.step[self._service_rows]

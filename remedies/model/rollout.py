@@ -23,7 +23,7 @@ from pipeline.objects import api_structs
 from pipeline.objects.cluster_state import ScheduledPod
 from pipeline.objects.pods import EPOCH, parse_spread_constraints
 from pipeline.objects.workloads import is_batch
-from pipeline.records import Requirement, SpreadConstraint
+from pipeline.records import SelectorRequirement, SpreadConstraint
 from remedies.model import scores
 from remedies.model.cluster import Cluster, create_pod, find_feasible_nodes, kind_of
 from remedies.model.patches import read_mapping
@@ -154,7 +154,7 @@ def find_tie_to_node(cluster: Cluster, workload: str, pod: Json) -> str:
 def _ignore_terminating(spread: SpreadConstraint) -> SpreadConstraint:
     if spread.requirements is None:
         return spread
-    is_running = Requirement(_TERMINATING, "DoesNotExist")
+    is_running = SelectorRequirement(_TERMINATING, "DoesNotExist")
     return structs.replace(spread, requirements=(*spread.requirements, is_running))
 
 
@@ -399,7 +399,7 @@ class _Rollout:
                 soft.append({"labelSelector": {"matchLabels": labels}, "topologyKey": key, "maxSkew": skew})
         # The parser keeps only required constraints.
         required = [{**each, "whenUnsatisfiable": None} for each in soft]
-        decoded = msgspec.convert(required, list[api_structs.SpreadConstraint])
+        decoded = msgspec.convert(required, list[api_structs.ApiSpreadConstraint])
         return list(map(_ignore_terminating, parse_spread_constraints(decoded, labels)))
 
     def _weigh_spread(self, feasible: Mask) -> Floats:

@@ -26,7 +26,7 @@ from remedies.drafts import Draft, Option
 from remedies.edits import require_order
 from remedies.inputs.cluster_load import ClusterLoad
 from remedies.model.errors import ErrorBoundary
-from remedies.model.forecast import Forecast, Layout, Outlook, runs_on_every_node
+from remedies.model.forecast import Forecast, Layout, LayoutForecast, runs_on_every_node
 from remedies.options import batch_pool, node_groups
 from remedies.state import (
     MAX_CHANGED,
@@ -343,7 +343,7 @@ class _Ranking:
         return float(1 - self._predict(layout).throughput[selected].sum() / before)
 
     def subtract_price(self, layout: Layout) -> float:
-        """Return a layout's gain less the price of its net new capacity, in the unit of `Outlook.slowdown`."""
+        """Return a layout's gain less the price of its net new capacity, in the unit of `LayoutForecast.slowdown`."""
         tenths = 10 * self.count_net_cores(layout) / self.nodes.capacity
         if tenths > 0 and not self.may_add_nodes:
             return -math.inf
@@ -388,7 +388,7 @@ class _Ranking:
             return f"{self._workloads[is_slower.argmax()]} would become slower"
         return ""
 
-    def _predict(self, layout: Layout) -> Outlook:
+    def _predict(self, layout: Layout) -> LayoutForecast:
         return self._forecast.predict([layout])[0]
 
     @property

@@ -40,7 +40,7 @@ from remedies.model.schedules import read_interval, read_job_spec
 from remedies.options import raise_memory_limit
 from remedies.options.reserve import MARGIN, is_leak
 from remedies.options.restraint_table import NETWORK, RESTRAINTS
-from remedies.options.spread_culprit import Spreading, propose_spreading
+from remedies.options.spread_culprit import SpreadProposal, propose_spreading
 from remedies.state import MIN_SHARE, Blocked, PlanState, is_cpu_wait, join_names
 from rules.framework.advice import Json
 
@@ -179,11 +179,11 @@ def _spread_usage(state: PlanState, finding: NoisyNeighbour, shares: Mapping[Sub
     return _add_spreading(option, spreading)
 
 
-def _name_spreading(culprit: str, spreading: Spreading, clumped: int) -> str:
+def _name_spreading(culprit: str, spreading: SpreadProposal, clumped: int) -> str:
     return f"Ask the owner of {culprit} to spread its pods: {spreading.pods} on a node, instead of {clumped}."
 
 
-def _add_spreading(option: Option, spreading: Spreading) -> Option:
+def _add_spreading(option: Option, spreading: SpreadProposal) -> Option:
     option = replace(option, cost="Its pods get new neighbours. Karpenter may add or keep nodes to honour the rule.")
     return add_proposal(option, lambda: spreading.proposal)
 

@@ -9,14 +9,14 @@ from remedies.model.cluster import NODE_FILTERS
 from remedies.state import Blocked, PlanState
 
 
-class Spreading(NamedTuple):
+class SpreadProposal(NamedTuple):
     """The `proposal`, and the most `pods` that a node has afterwards."""
 
     proposal: edits.Proposal
     pods: int
 
 
-def propose_spreading(state: PlanState, culprit: str, clumped: int, tolerated: int) -> Spreading | None:
+def propose_spreading(state: PlanState, culprit: str, clumped: int, tolerated: int) -> SpreadProposal | None:
     """Return the rule that leaves at most `tolerated` pods on a node that had `clumped`, if the scheduler would."""
     cluster = state.cluster
     if not 0 < tolerated < clumped or not cluster.has_manifest(culprit) or cluster.is_kept_apart(culprit, culprit):
@@ -33,4 +33,4 @@ def propose_spreading(state: PlanState, culprit: str, clumped: int, tolerated: i
         return None
     counts = [count for result in results for count in Counter(result.nodes_of(culprit)).values()]
     pods = max([fewest, *counts])
-    return Spreading(proposal, pods) if results and pods <= tolerated else None
+    return SpreadProposal(proposal, pods) if results and pods <= tolerated else None

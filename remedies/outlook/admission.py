@@ -19,7 +19,7 @@ from remedies.model.patches import read_mapping
 from remedies.model.pod_cpu import CONTAINER_LISTS, list_containers, read_amount, read_amounts, read_total
 from remedies.model.quota_scopes import is_in_scope
 from remedies.outlook.cluster import with_state
-from remedies.outlook.replicas import Replicas, list_replaced
+from remedies.outlook.replicas import ManifestPods, list_replaced
 from rules.framework.advice import Json
 
 _QUOTAS: Final = "resourcequotas"
@@ -53,7 +53,7 @@ class Admission(NamedTuple):
     obstacle: str = ""
 
 
-def add_sidecars(replicas: Replicas, cluster: Cluster) -> Replicas:
+def add_sidecars(replicas: ManifestPods, cluster: Cluster) -> ManifestPods:
     """Add the containers that the workload's newest pod has but its template lacks, such as a mesh's proxy."""
     template = cluster.template(replicas.workload)
     pods = cluster.pods_of(replicas.workload)
@@ -68,7 +68,7 @@ def add_sidecars(replicas: Replicas, cluster: Cluster) -> Replicas:
     return replicas.with_spec(**containers)
 
 
-def add_defaults(replicas: Replicas, cluster: Cluster) -> Replicas:
+def add_defaults(replicas: ManifestPods, cluster: Cluster) -> ManifestPods:
     """Give the pod its priority, and the default requests and limits of its namespace."""
     default_limits: Json = {}
     default_requests: Json = {}
@@ -93,7 +93,7 @@ def add_defaults(replicas: Replicas, cluster: Cluster) -> Replicas:
     return replicas.with_spec(**fields)
 
 
-def admit(replicas: Replicas, cluster: Cluster, count: int, new_claims: Sequence[Iterable[Json]]) -> Admission:
+def admit(replicas: ManifestPods, cluster: Cluster, count: int, new_claims: Sequence[Iterable[Json]]) -> Admission:
     """Count how many of `count` pods the API server would accept.
 
     Args:
@@ -111,7 +111,7 @@ def admit(replicas: Replicas, cluster: Cluster, count: int, new_claims: Sequence
     return min(admissions, key=lambda admission: admission.pods)
 
 
-def _list_rejections(replicas: Replicas, cluster: Cluster, claims: Sequence[Json]) -> Iterator[str]:
+def _list_rejections(replicas: ManifestPods, cluster: Cluster, claims: Sequence[Json]) -> Iterator[str]:
     spec = replicas.spec
     for name, bounds in list_limit_ranges(cluster, replicas.workload):
         for resource in sorted({resource for bound in _BOUNDS for resource in read_mapping(bounds, bound)}):
@@ -139,7 +139,7 @@ def _list_rejections(replicas: Replicas, cluster: Cluster, claims: Sequence[Json
         yield f"the ServiceAccount {account} is neither in the input nor in the namespace {replicas.namespace}"
 
 
-def _find_unlisted_account(replicas: Replicas, cluster: Cluster) -> str:
+def _find_unlisted_account(replicas: ManifestPods, cluster: Cluster) -> str:
     """Return the pod's ServiceAccount if it is not known to exist, or "". Every namespace gets ``default``."""
     account = read_account(replicas.spec)
     is_listed = (replicas.namespace, account) in cluster.state.service_accounts
@@ -155,7 +155,7 @@ def _has_read_accounts(cluster: Cluster) -> bool:
     return cluster.is_known and "serviceaccounts" not in cluster.state.unreadable
 
 
-def describe_pod_security(replicas: Replicas, cluster: Cluster) -> str:
+def describe_pod_security(replicas: ManifestPods, cluster: Cluster) -> str:
     """Return a sentence if Pod Security may reject a new workload, or "". `cluster` has the pods that it replaces."""
     level = cluster.state.namespaces.get(replicas.namespace, {}).get(_POD_SECURITY_LABEL)
     if level not in ("baseline", "restricted") or not _is_new(replicas, cluster):
@@ -168,14 +168,14 @@ def describe_pod_security(replicas: Replicas, cluster: Cluster) -> str:
     )
 
 
-def _is_new(replicas: Replicas, cluster: Cluster) -> bool:
+def _is_new(replicas: ManifestPods, cluster: Cluster) -> bool:
     """A template without pods may have been rejected, unless it is that of batch work between its runs."""
     workload = replicas.workload
     is_between_runs = is_batch(workload) and bool(cluster.template(workload))
     return not (is_between_runs or cluster.pods_of(workload) or list_replaced(replicas, cluster))
 
 
-def list_unread_objects(replicas: Replicas, cluster: Cluster) -> Iterator[str]:
+def list_unread_objects(replicas: ManifestPods, cluster: Cluster) -> Iterator[str]:
     """Yield a sentence if the pod's account or its namespace could not be read. See `describe_pod_security`."""
     account = _find_unlisted_account(replicas, cluster)
     if account and not _has_read_accounts(cluster):
@@ -201,7 +201,7 @@ def _list_amounts(kind: str, resource: str, spec: Json, claims: Sequence[Json]) 
 
 
 def _check_quota(
-    quota: Json, replicas: Replicas, cluster: Cluster, new_claims: Sequence[Iterable[Json]]
+    quota: Json, replicas: ManifestPods, cluster: Cluster, new_claims: Sequence[Iterable[Json]]
 ) -> Iterator[Admission]:
     """Yield the number of pods that each key of a quota allows."""
     if not is_in_scope(quota, replicas.spec):
@@ -235,7 +235,7 @@ def _find_container_without(spec: Json, quota_key: str) -> str:
     return next((str(container.get("name")) for container in lacking), "")
 
 
-def list_unchecked_keys(replicas: Replicas, cluster: Cluster) -> list[str]:
+def list_unchecked_keys(replicas: ManifestPods, cluster: Cluster) -> list[str]:
     """Return the keys of the namespace's quotas that count other objects than pods and claims, such as Services."""
     quotas = cluster.list_policies(_QUOTAS, replicas.workload)
     keys = {key for quota in quotas for key in read_mapping(quota, "spec", "hard")}

@@ -27,12 +27,12 @@ from pipeline.formats import format_bytes
 from remedies.delivery.commands import remove_kubeconfig
 from remedies.model.cluster import Cluster, kind_of
 from remedies.outlook.cluster import read_table
-from remedies.outlook.replicas import Replicas
+from remedies.outlook.replicas import ManifestPods
 from remedies.state import join_names
 from rules.framework.advice import Json
 from rules.view.open_findings import OpenProblem
 
-#: The column that `Usage.placements` adds to the snapshot's pods.
+#: The column that `PodUsages.placements` adds to the snapshot's pods.
 DEMAND: Final = "memory_demand_bytes"
 #: A workload counts as measured if it has usage from this long before the snapshot.
 _RECENT: Final = timedelta(hours=1)
@@ -48,7 +48,7 @@ class _Encounter(NamedTuple):
     note: str = ""
 
 
-class Usage:
+class PodUsages:
     """The usage of a cluster's pods before a release. The arrays have the shape (n_nodes,).
 
     Args:
@@ -136,7 +136,7 @@ class NodeRisks:
         room: See the module.
     """
 
-    def __init__(self, replicas: Replicas, cluster: Cluster, usage: Usage, function: str) -> None:
+    def __init__(self, replicas: ManifestPods, cluster: Cluster, usage: PodUsages, function: str) -> None:
         self._nodes = cluster.view.nodes
         self._findings = cluster.view.snapshot.findings
         self._pods = read_table(cluster, "placements")

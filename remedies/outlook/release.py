@@ -14,7 +14,7 @@ from remedies.outlook.admission import add_sidecars, add_unlisted_usage
 from remedies.outlook.answer import describe_nodes, judge_turn
 from remedies.outlook.cluster import apply_objects, read_table, with_tables
 from remedies.outlook.fixes import find_fixes
-from remedies.outlook.node_risks import CROWDED, Usage
+from remedies.outlook.node_risks import CROWDED, PodUsages
 from remedies.outlook.replicas import list_replaced, read_replicas
 from remedies.outlook.turn import Member, Turn
 from remedies.state import join_names
@@ -98,7 +98,7 @@ def _prepare_turns(release: Release) -> list[Turn]:
     cluster = Cluster(replace(state, pods={**state.pods, **pods}), view)
     workloads = [read_replicas(member.evaluation, member.owner_spec, cluster) for member in release.members]
     workloads = [add_sidecars(replicas, cluster) for replicas in workloads]
-    usage = Usage(cluster, {each.workload: each.pod.record.requests.get("memory", 0.0) for each in workloads})
+    usage = PodUsages(cluster, {each.workload: each.pod.record.requests.get("memory", 0.0) for each in workloads})
     cluster = with_tables(cluster, placements=usage.placements)
     cluster = add_unlisted_usage(cluster, {replicas.namespace for replicas in workloads})
     claims = {

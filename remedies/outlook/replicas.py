@@ -45,7 +45,7 @@ NodeTerms = Sequence[Json]
 
 
 @dataclass(frozen=True)
-class Replicas:
+class ManifestPods:
     """The pods of a manifest.
 
     Attributes:
@@ -82,7 +82,7 @@ class Replicas:
         spec: Json = self.manifest["spec"]
         return spec
 
-    def with_spec(self, **fields: object) -> "Replicas":
+    def with_spec(self, **fields: object) -> "ManifestPods":
         """Return a copy in which some fields of the pod's ``spec`` are replaced."""
         return replace(self, manifest={**self.manifest, "spec": {**self.spec, **fields}})
 
@@ -131,7 +131,7 @@ class ReplicaPlacement(NamedTuple):
         return self.wanted - self.placed
 
 
-def read_replicas(evaluation: Evaluation, owner_spec: Mapping[str, Any], cluster: Cluster) -> Replicas:
+def read_replicas(evaluation: Evaluation, owner_spec: Mapping[str, Any], cluster: Cluster) -> ManifestPods:
     """Describe the pods of a manifest, given the ``spec`` of its workload, which is empty for a Pod.
 
     Raises:
@@ -156,11 +156,11 @@ def read_replicas(evaluation: Evaluation, owner_spec: Mapping[str, Any], cluster
     metadata = {"name": pod.name, "namespace": pod.namespace, "labels": dict(pod.labels)}
     manifest = {"metadata": metadata, "spec": {**pod.spec, "tolerations": tolerations}}
     name = pod.owner_name if owner_spec else pod.name
-    replicas = Replicas(workload, name, owner_spec, manifest, None, excluded)
+    replicas = ManifestPods(workload, name, owner_spec, manifest, None, excluded)
     return replicas if is_daemon_set else replace(replicas, count=_count_replicas(replicas, cluster))
 
 
-def _count_replicas(replicas: Replicas, cluster: Cluster) -> int:
+def _count_replicas(replicas: ManifestPods, cluster: Cluster) -> int:
     workload = replicas.workload
     spec = read_mapping(replicas.owner_spec, "jobTemplate", "spec") or replicas.owner_spec
 
@@ -184,19 +184,19 @@ def _count_replicas(replicas: Replicas, cluster: Cluster) -> int:
     return count
 
 
-def list_replaced(replicas: Replicas, cluster: Cluster) -> list[str]:
+def list_replaced(replicas: ManifestPods, cluster: Cluster) -> list[str]:
     """Return the names of the bound pods that the replicas replace."""
     pods = read_table(cluster, "placements").filter(_select_workload(replicas))
     return list(filter(replicas.replaces, pods["pod"].to_pylist()))
 
 
-def _select_workload(replicas: Replicas) -> pc.Expression:
+def _select_workload(replicas: ManifestPods) -> pc.Expression:
     if replicas.owner_spec:
         return pc.field("workload") == replicas.workload
     return pc.field("namespace") == replicas.namespace  # The pod may belong to a function.
 
 
-def remove_replaced(replicas: Replicas, cluster: Cluster, keep: str | None = None) -> Cluster:
+def remove_replaced(replicas: ManifestPods, cluster: Cluster, keep: str | None = None) -> Cluster:
     """Return the cluster without the pods that the replicas replace, except the one with the name `keep`."""
     if names := [name for name in list_replaced(replicas, cluster) if name != keep]:
         is_removed = _select_workload(replicas) & pc.field("pod").isin(names)
@@ -207,12 +207,12 @@ def remove_replaced(replicas: Replicas, cluster: Cluster, keep: str | None = Non
     return with_state(cluster, pods={**cluster.state.pods, replicas.workload: staying_pods})
 
 
-def count_wanted(replicas: Replicas, view: View) -> int:
+def count_wanted(replicas: ManifestPods, view: View) -> int:
     """Return the number of replicas, or the number of a DaemonSet's nodes."""
     return int(_find_allowed_nodes(replicas, view).sum()) if replicas.count is None else replicas.count
 
 
-def place(replicas: Replicas, cluster: Cluster, admitted: int = _MAX_REPLICAS) -> ReplicaPlacement:
+def place(replicas: ManifestPods, cluster: Cluster, admitted: int = _MAX_REPLICAS) -> ReplicaPlacement:
     """Place as many replicas as fit, but at most `admitted`. Raises `BadInput` for an absurd weight or skew."""
     view = cluster.view
     pod = replicas.pod
@@ -239,7 +239,7 @@ def place(replicas: Replicas, cluster: Cluster, admitted: int = _MAX_REPLICAS) -
     return ReplicaPlacement(wanted, counts, np.maximum(most, counts))
 
 
-def place_in_each_zone(replicas: Replicas, cluster: Cluster) -> dict[str, ReplicaPlacement]:
+def place_in_each_zone(replicas: ManifestPods, cluster: Cluster) -> dict[str, ReplicaPlacement]:
     """Place an even share of the replicas in each zone that their volumes allow. The result is by zone.
 
     A provisioner that does not wait for the pod may choose any zone, and takes them in turn for a StatefulSet.
@@ -257,12 +257,12 @@ def place_in_each_zone(replicas: Replicas, cluster: Cluster) -> dict[str, Replic
     return placements
 
 
-def _find_allowed_nodes(replicas: Replicas, view: View) -> Mask:
+def _find_allowed_nodes(replicas: ManifestPods, view: View) -> Mask:
     is_excluded = np.isin(view.nodes.names, list(replicas.excluded))
     return find_feasible_nodes(view, replicas.pod, NODE_FILTERS) & ~is_excluded
 
 
-def _find_volume_nodes(replicas: Replicas, view: View, replica: int) -> Mask:
+def _find_volume_nodes(replicas: ManifestPods, view: View, replica: int) -> Mask:
     is_attachable = np.ones(len(view.nodes), bool)
     if replica < len(replicas.volume_affinities):
         for terms in replicas.volume_affinities[replica]:
@@ -287,7 +287,7 @@ def list_host_ports(spec: Json) -> list[HostPort]:
     ]
 
 
-def _find_free_ports(replicas: Replicas, cluster: Cluster) -> Mask:
+def _find_free_ports(replicas: ManifestPods, cluster: Cluster) -> Mask:
     """Return the nodes on which no pod has one of the replicas' host ports."""
     wanted = list_host_ports(replicas.spec)
     if not wanted:
@@ -316,7 +316,7 @@ def _distribute(count: int, slots: Ints) -> Ints:
     return np.diff(totals, prepend=0)
 
 
-def list_obstacles(replicas: Replicas, cluster: Cluster, placement: ReplicaPlacement) -> Iterator[str]:
+def list_obstacles(replicas: ManifestPods, cluster: Cluster, placement: ReplicaPlacement) -> Iterator[str]:
     """Yield clauses that say why no node takes another replica. Each node counts for its first obstacle."""
     view = cluster.view
     pod = replicas.pod
@@ -362,7 +362,7 @@ def _describe_lack(pod: ScheduledPod, resource: str, nodes: str) -> str:
     return f"too little unrequested {name} is left on {nodes} (each pod requests {request})"
 
 
-def may_preempt(replicas: Replicas, cluster: Cluster) -> bool:
+def may_preempt(replicas: ManifestPods, cluster: Cluster) -> bool:
     """Return whether all replicas would fit without the pods that may have a lower priority."""
     spec = replicas.spec
     if spec.get("preemptionPolicy") == "Never":
@@ -375,7 +375,7 @@ def may_preempt(replicas: Replicas, cluster: Cluster) -> bool:
     return len(staying) < len(pods) and not place(replicas, with_tables(cluster, placements=staying)).pending
 
 
-def count_new_nodes(replicas: Replicas, cluster: Cluster, pending: int) -> int:
+def count_new_nodes(replicas: ManifestPods, cluster: Cluster, pending: int) -> int:
     """Return about how many new nodes the pending replicas need, or 0 if new nodes would not help.
 
     Like cluster-autoscaler, this tries copies of present nodes, with their DaemonSets. It copies the largest

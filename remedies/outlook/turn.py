@@ -15,11 +15,11 @@ from remedies.model.cluster import Cluster, parse_strategy
 from remedies.model.patches import read_mapping
 from remedies.outlook.admission import Admission, add_defaults, admit
 from remedies.outlook.cluster import append_rows, describe_pod, read_table, with_state, with_tables
-from remedies.outlook.node_risks import DEMAND, NodeRisks, Usage
+from remedies.outlook.node_risks import DEMAND, NodeRisks, PodUsages
 from remedies.outlook.replicas import (
     MAX_PLAYED,
+    ManifestPods,
     ReplicaPlacement,
-    Replicas,
     count_wanted,
     list_host_ports,
     list_replaced,
@@ -81,9 +81,9 @@ class Turn:
     """
 
     member: Member
-    declared: Replicas
+    declared: ManifestPods
     before: Cluster
-    usage: Usage
+    usage: PodUsages
     claims: Mapping[ClaimName, Json]
 
     @cached_property
@@ -96,7 +96,7 @@ class Turn:
         return read_volumes(self.declared, self.cluster, count_wanted(self.declared, self.before.view), self.claims)
 
     @cached_property
-    def replicas(self) -> Replicas:
+    def replicas(self) -> ManifestPods:
         """The pods as the scheduler sees them."""
         member = self.member
         webhook_terms = [term for term in member.evaluation.terms if member.is_patched and not is_required(term)]
@@ -247,13 +247,13 @@ class Turn:
         return obstacle
 
 
-def _find_shortage(replicas: Replicas, cluster: Cluster, count: int) -> str:
+def _find_shortage(replicas: ManifestPods, cluster: Cluster, count: int) -> str:
     if admit(replicas, cluster, count, ()).pods < count:
         return "the namespace's quota has no room for a new pod"
     return "the nodes have no room for a new pod" if place(replicas, cluster).pending else ""
 
 
-def add_terms(replicas: Replicas, terms: Sequence[ResolvedTerm]) -> Replicas:
+def add_terms(replicas: ManifestPods, terms: Sequence[ResolvedTerm]) -> ManifestPods:
     """Return the replicas with further affinity terms."""
     if not terms:
         return replicas

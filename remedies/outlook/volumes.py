@@ -11,7 +11,7 @@ from typing import Final
 
 from remedies.model.cluster import Cluster
 from remedies.model.patches import read_mapping
-from remedies.outlook.replicas import MAX_PLAYED, NodeTerms, Replicas
+from remedies.outlook.replicas import MAX_PLAYED, ManifestPods, NodeTerms
 from remedies.state import join_names
 from rules.framework.advice import Json
 
@@ -45,7 +45,7 @@ class Volumes:
     doubts: list[str] = field(default_factory=list)
 
 
-def read_volumes(replicas: Replicas, cluster: Cluster, count: int, declared: Mapping[ClaimName, Json]) -> Volumes:
+def read_volumes(replicas: ManifestPods, cluster: Cluster, count: int, declared: Mapping[ClaimName, Json]) -> Volumes:
     """Look up the claims of `count` replicas. `declared` has the specs of the claims in the release."""
     state = cluster.state
     namespace = replicas.namespace
@@ -86,7 +86,7 @@ def read_volumes(replicas: Replicas, cluster: Cluster, count: int, declared: Map
     return volumes
 
 
-def _list_claims(replicas: Replicas, replica: int) -> Iterator[tuple[str, Json | None]]:
+def _list_claims(replicas: ManifestPods, replica: int) -> Iterator[tuple[str, Json | None]]:
     """Yield the names of one replica's claims, with the spec of each that is made from a template."""
     ordinal = read_mapping(replicas.owner_spec, "ordinals").get("start", 0) + replica
     templates = {

@@ -22,7 +22,7 @@ from typing import Final
 import numpy as np
 
 from featurestore.array_types import Floats
-from pipeline.records import PodSelection, Requirement
+from pipeline.records import PodSelection, SelectorRequirement
 from rules.affinity.node_selector_matching import expressions_mask
 from rules.affinity.pod_terms import MAX_TOTAL_WEIGHT
 from rules.affinity.ranking_terms import Ranking, prefer_node
@@ -168,8 +168,8 @@ def _to_selection(term: PodTerm, request: Request) -> PodSelection:
     labels = request.pod.labels
     equal = (*term.labels, *((key, labels[key]) for key in term.match_label_keys if key in labels))
     requirements = (
-        *(Requirement(key, "In", (value,)) for key, value in equal),
-        *(Requirement(entry.key, entry.operator, entry.values) for entry in term.expressions),
+        *(SelectorRequirement(key, "In", (value,)) for key, value in equal),
+        *(SelectorRequirement(entry.key, entry.operator, entry.values) for entry in term.expressions),
     )
     everywhere = term.all_namespaces and not term.namespace
     return PodSelection(requirements, "", (term.namespace or request.pod.namespace,), () if everywhere else None)

@@ -19,7 +19,7 @@ import numpy as np
 
 from featurestore.array_types import Floats, Ints, Mask
 from pipeline.objects.workloads import REVISION_LABELS
-from pipeline.records import Labels, Requirement
+from pipeline.records import Labels, SelectorRequirement
 from rules.affinity.node_terms import HOSTNAME
 from rules.affinity.pod_terms import split_weight
 from rules.framework.advice import PodTerm, user_terms
@@ -65,7 +65,7 @@ class Spreading:
     def count_replicas(self, pod: PendingPod, view: View) -> Ints:
         """Count the bound replicas on each node."""
         shared = ((key, pod.labels[key]) for key in self.match_label_keys if key in pod.labels)
-        equal = (Requirement(key, "In", (value,)) for key, value in (*self.selector.labels, *shared))
+        equal = (SelectorRequirement(key, "In", (value,)) for key, value in (*self.selector.labels, *shared))
         groups = view.pods.groups
         selected = groups.index.select_in_namespace((*equal, *self.selector.requirements), pod.namespace)
         return groups.count_by_node(selected, len(view.nodes))

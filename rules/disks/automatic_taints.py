@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from pipeline.disk_records import Capacity
-from rules.disks.inventory import Inventory
+from rules.disks.inventory import DiskIndex
 from rules.disks.taints import TAINT, encode_taint
 
 #: Annotation that marks a taint as provisional. Its value is the reservation's name.
@@ -25,7 +25,7 @@ class TaintChange:
     action: Literal["drop", "keep"]
 
 
-def taint_changes(inventory: Inventory) -> Iterator[TaintChange]:
+def taint_changes(inventory: DiskIndex) -> Iterator[TaintChange]:
     """Yield the pending changes to automatic taints.
 
     Once its reservation is no longer RESERVED, a taint stays only while its application uses the drive. A volume that

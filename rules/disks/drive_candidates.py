@@ -13,7 +13,7 @@ from featurestore.array_types import Mask
 from pipeline.disk_records import DiskPod
 from rules.disks.annotations import Affinities
 from rules.disks.capacity_columns import CandidateList, CapacityColumns, Int64s
-from rules.disks.inventory import Inventory, free_bytes
+from rules.disks.inventory import DiskIndex, free_bytes
 from rules.disks.volume_requests import VolumeRequests
 
 #: Returns the reason why the capacity with this index was removed.
@@ -37,7 +37,7 @@ class PlanRequest:
     pod: DiskPod
     volumes: VolumeRequests
     affinities: Affinities
-    inventory: Inventory
+    inventory: DiskIndex
     app_taint: str = ""
     reservation: str = ""
     avoided: Mapping[str, str] = field(default_factory=dict)
@@ -51,7 +51,7 @@ class PlanRequest:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Removal:
+class DriveRemoval:
     """The drives that one disk filter removed, the explanation for each, and whether its rule is required."""
 
     capacities: Int64s
@@ -88,7 +88,7 @@ class Offer:
     whole_bytes: Int64s
     dedicated: Mask | None = None
     common_capacity: Int64s | None = None
-    removed: tuple[Removal, ...] = ()
+    removed: tuple[DriveRemoval, ...] = ()
     reasons: Mapping[int, str] = field(default_factory=dict)
 
     def reject_nodes(self, reasons: Mapping[int, str]) -> "Offer":

@@ -16,8 +16,8 @@ from pipeline.disk_records import DiskPod
 from rules.disks import taints
 from rules.disks.annotations import Affinities
 from rules.disks.capacity_columns import CandidateList
-from rules.disks.drive_candidates import Explain, Offer, PlanRequest, Removal
-from rules.disks.inventory import Inventory, reservation_holder
+from rules.disks.drive_candidates import DriveRemoval, Explain, Offer, PlanRequest
+from rules.disks.inventory import DiskIndex, reservation_holder
 from rules.disks.sizes import allocated_size, format_size, is_volume_group
 
 Filter = Callable[[Offer, PlanRequest], Offer]
@@ -149,7 +149,7 @@ def filter_pod_bound(offer: Offer, plan_request: PlanRequest) -> Offer:
     return replace(offer.reject_nodes(reasons), common_capacity=common)
 
 
-def _capacities_on_drive(offer: Offer, inventory: Inventory, drive: str) -> list[int]:
+def _capacities_on_drive(offer: Offer, inventory: DiskIndex, drive: str) -> list[int]:
     return [offer.columns.index[capacity.name] for capacity in inventory.capacities_by_drive.get(drive, ())]
 
 
@@ -195,7 +195,7 @@ def _remove_capacities(
     filtered = replace(
         offer,
         allowed=offer.allowed & ~removed,
-        removed=(*offer.removed, Removal(indices, explain, strength == "required")),
+        removed=(*offer.removed, DriveRemoval(indices, explain, strength == "required")),
     )
     reasons: dict[int, str] = {}
     for candidates in dict.fromkeys(offer.candidates):
@@ -209,7 +209,7 @@ def _first_remaining(offer: Offer, candidates: CandidateList, node: int) -> int:
     return int(candidates.capacity[np.flatnonzero(offer.remaining(candidates) & (candidates.node == node))[0]])
 
 
-def exclusions_by_labels(pod: DiskPod, affinities: Affinities, inventory: Inventory) -> Exclusions:
+def exclusions_by_labels(pod: DiskPod, affinities: Affinities, inventory: DiskIndex) -> Exclusions:
     """Map each drive used by a pod that matches this pod's anti-affinity labels to a reason for avoiding it.
 
     The pod itself is ignored but its sibling replicas are not, so listing its own label spreads the replicas.
@@ -224,7 +224,7 @@ def exclusions_by_labels(pod: DiskPod, affinities: Affinities, inventory: Invent
     return exclusions
 
 
-def exclusions_by_other_pods(pod: DiskPod, inventory: Inventory) -> Exclusions:
+def exclusions_by_other_pods(pod: DiskPod, inventory: DiskIndex) -> Exclusions:
     """Map each drive whose pods have required anti-affinity to this pod to a reason for avoiding it.
 
     Only pods of its namespace count. Otherwise, a small volume on each drive could lock another tenant out.
@@ -236,7 +236,7 @@ def exclusions_by_other_pods(pod: DiskPod, inventory: Inventory) -> Exclusions:
     return exclusions
 
 
-def exclusions_by_heavy_users(pod: DiskPod, inventory: Inventory) -> Exclusions:
+def exclusions_by_heavy_users(pod: DiskPod, inventory: DiskIndex) -> Exclusions:
     """Map each drive used by a function with high disk usage to a reason for avoiding it."""
     exclusions: dict[str, str] = {}
     for key in sorted(inventory.objects.heavy_pods):
@@ -246,7 +246,7 @@ def exclusions_by_heavy_users(pod: DiskPod, inventory: Inventory) -> Exclusions:
 
 
 def _exclude_drives_of(
-    exclusions: dict[str, str], pod: DiskPod, other: DiskPod, inventory: Inventory, rule: str
+    exclusions: dict[str, str], pod: DiskPod, other: DiskPod, inventory: DiskIndex, rule: str
 ) -> None:
     key = (other.namespace, other.name)
     user = "/".join(key) if other.namespace == pod.namespace else "a pod of another namespace"

@@ -9,13 +9,13 @@ from typing import TypeVar
 
 from pipeline.disk_records import (
     Capacity,
-    Claim,
     CsiNode,
     DiskPod,
     Drive,
     Reservation,
     StorageClass,
     Volume,
+    VolumeClaim,
     VolumeGroup,
 )
 from pipeline.errors import BadInput
@@ -42,7 +42,7 @@ class DiskObjects:
     drives: tuple[Drive, ...] = ()
     volumes: tuple[Volume, ...] = ()
     groups: tuple[VolumeGroup, ...] = ()
-    claims: tuple[Claim, ...] = ()
+    claims: tuple[VolumeClaim, ...] = ()
     classes: tuple[StorageClass, ...] = ()
     pods: tuple[DiskPod, ...] = ()
     nodes: tuple[CsiNode, ...] = ()
@@ -69,7 +69,7 @@ class Booking:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Inventory:
+class DiskIndex:
     """Lookup tables over a cluster's disk objects. Keys without entries are omitted.
 
     Attributes:
@@ -100,7 +100,7 @@ class Inventory:
     bookings: Mapping[str, tuple[Booking, ...]]
     capacities_by_reservation: Mapping[str, tuple[str, ...]]
     consumed: Mapping[str, tuple[int, int]]
-    claims: Mapping[Key, Claim]
+    claims: Mapping[Key, VolumeClaim]
     volumes: Mapping[str, Volume]
     classes: Mapping[str, StorageClass]
     pods: Mapping[Key, DiskPod]
@@ -116,7 +116,7 @@ class Inventory:
         return self.drive_by_group.get(volume.location, volume.location)
 
 
-def build_inventory(objects: DiskObjects) -> Inventory:
+def build_inventory(objects: DiskObjects) -> DiskIndex:
     """Index disk objects for planning, in O(n log n) time."""
     groups = {group.name: group.drives[0] for group in objects.groups if group.drives}
     names = _node_names(objects)
@@ -176,7 +176,7 @@ def build_inventory(objects: DiskObjects) -> Inventory:
     for name, booked in bookings.items():
         for booking in booked:
             by_reservation.setdefault(booking.reservation, []).append(name)
-    return Inventory(
+    return DiskIndex(
         objects=objects,
         node_names=names,
         node_ids=_node_ids(objects),
@@ -229,7 +229,10 @@ def _node_ids(objects: DiskObjects) -> dict[str, str]:
 
 
 def _volume_users(
-    volume: Volume, claimed: Mapping[Key, Claim], mounted: Mapping[Key, list[DiskPod]], pods: Mapping[Key, DiskPod]
+    volume: Volume,
+    claimed: Mapping[Key, VolumeClaim],
+    mounted: Mapping[Key, list[DiskPod]],
+    pods: Mapping[Key, DiskPod],
 ) -> list[DriveUser]:
     """Return the pods that mount a volume's claim, or else the owners that the driver recorded."""
     claim = claimed.get((volume.namespace, volume.name))  # Any tenant's claim can name the volume.

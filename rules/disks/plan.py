@@ -19,7 +19,7 @@ from rules.disks.capacity_columns import Int64s
 from rules.disks.drive_assignment import MAX_ATTEMPTS, SearchBudget, fit_volumes
 from rules.disks.drive_candidates import Offer, PlanRequest, initial_offer
 from rules.disks.filters import FILTERS
-from rules.disks.inventory import Inventory
+from rules.disks.inventory import DiskIndex
 from rules.disks.sizes import is_volume_group
 from rules.disks.volume_requests import VolumeRequests, volume_requests
 
@@ -30,7 +30,7 @@ Status = Literal["RESERVED", "REJECTED", "REQUEUE"]
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class DrivePlan:
     """The drives chosen for one pod's volumes on each node.
 
     The field names are published as JSON.
@@ -58,13 +58,13 @@ class Plan:
 
 def plan_volumes(
     pod: DiskPod,
-    inventory: Inventory,
+    inventory: DiskIndex,
     nodes: Iterable[str] | None = None,
     *,
     sequential: bool = False,
     symmetric: bool = False,
     max_attempts: int = MAX_ATTEMPTS,
-) -> Plan:
+) -> DrivePlan:
     """Choose a drive for each of a pod's volumes, on every node where they all fit.
 
     Args:
@@ -95,12 +95,12 @@ def plan_volumes(
     )
     waits = volumes.missing or (tuple(_blocking_reservations(plan_request)) if sequential else ())
     if waits:
-        return Plan("REQUEUE", waits=waits)
+        return DrivePlan("REQUEUE", waits=waits)
     names = tuple(all_node_names(inventory) if nodes is None else dict.fromkeys(nodes))
-    return _plan_on_nodes(plan_request, names, max_attempts) if names else Plan("REJECTED")
+    return _plan_on_nodes(plan_request, names, max_attempts) if names else DrivePlan("REJECTED")
 
 
-def _reservation_of_pod(pod: DiskPod, inventory: Inventory) -> str:
+def _reservation_of_pod(pod: DiskPod, inventory: DiskIndex) -> str:
     """Return the name of the pod's reservation, or "" if a pod in another namespace has that name.
 
     Names can collide: pod `b-c` in namespace `a` and pod `c` in namespace `a-b` both map to `a-b-c`.
@@ -113,7 +113,7 @@ def _reservation_of_pod(pod: DiskPod, inventory: Inventory) -> str:
     return "" if collides else name
 
 
-def all_node_names(inventory: Inventory) -> list[str]:
+def all_node_names(inventory: DiskIndex) -> list[str]:
     """Return the sorted names of all nodes in the inventory."""
     return sorted({*(node.name for node in inventory.objects.nodes), *inventory.capacities_by_node})
 
@@ -144,7 +144,7 @@ def _blocking_reservations(plan_request: PlanRequest) -> Iterator[str]:
                 yield f"reservation {name} of {', '.join(sorted(common))}"
 
 
-def _plan_on_nodes(plan_request: PlanRequest, names: tuple[str, ...], max_attempts: int) -> Plan:
+def _plan_on_nodes(plan_request: PlanRequest, names: tuple[str, ...], max_attempts: int) -> DrivePlan:
     """Fit the volumes on each node, dropping more of the pod's preferred disk rules until they fit."""
     requests = plan_request.volumes.requests
     initial = initial_offer(names, plan_request)
@@ -193,7 +193,7 @@ def _build_plan(
     dropped: Mapping[int, tuple[str, ...]],
     denied: Mapping[str, Mapping[str, str]],
     failed: Mapping[str, str],
-) -> Plan:
+) -> DrivePlan:
     names = offer.node_names
     columns = offer.columns
     keys = [request.name for request in plan_request.volumes.requests]
@@ -205,7 +205,7 @@ def _build_plan(
         dedicating = [node for node in fitting if "dedicated" not in dropped[node]]
         chosen = assignment[:, dedicating].T.ravel()
         new_taints = dict.fromkeys(columns.names[chosen[untainted[chosen]]].tolist(), plan_request.app_taint)
-    return Plan(
+    return DrivePlan(
         status="RESERVED" if fitting else "REJECTED",
         plan={
             names[node]: dict(zip(keys, row, strict=True)) for node, row in zip(fitting, capacity_names, strict=True)
@@ -222,7 +222,7 @@ def _build_plan(
     )
 
 
-def score_nodes(violated: Mapping[str, int], inventory: Inventory, preferences: int) -> Mapping[str, int]:
+def score_nodes(violated: Mapping[str, int], inventory: DiskIndex, preferences: int) -> Mapping[str, int]:
     """Score nodes from 0 to 10: fewer violated preferences first, then a smaller used fraction of disk space.
 
     `violated` holds, by node, how many of the pod's `preferences` are violated. The score range is split into one
@@ -241,6 +241,6 @@ def score_nodes(violated: Mapping[str, int], inventory: Inventory, preferences: 
     return scores
 
 
-def _used_fraction(node: str, inventory: Inventory) -> float:
+def _used_fraction(node: str, inventory: DiskIndex) -> float:
     consumed, free = inventory.consumed.get(node, (0, 0))
     return consumed / (consumed + free) if consumed + free else 0.0

@@ -11,7 +11,7 @@ import numpy as np
 from featurestore.array_types import Mask
 from pipeline.errors import BadInput
 from rules.affinity.node_terms import describe_nodes
-from rules.disks.plan import Plan, plan_volumes
+from rules.disks.plan import DrivePlan, plan_volumes
 from rules.disks.volume_requests import PodVolumes
 from rules.framework.advice import Advice, PreferredNodeTerm, Reason, RequiredNodeTerm, Term, empty_advice
 from rules.framework.request import Request
@@ -71,7 +71,7 @@ def filter_disks(request: Request, view: View, policy: Policy) -> Advice:
     )
 
 
-def _node_terms(view: View, plan: Plan, mask: Mask, policy: Policy) -> tuple[tuple[Term, ...], tuple[Term, ...]]:
+def _node_terms(view: View, plan: DrivePlan, mask: Mask, policy: Policy) -> tuple[tuple[Term, ...], tuple[Term, ...]]:
     """Return preferred and required node affinity terms for the nodes whose disks can hold a pod's volumes.
 
     A second preferred term favors the nodes that violate the fewest of the pod's disk preferences. There are no terms
@@ -99,7 +99,7 @@ def _explanation_only(sentence: str, details: Mapping[str, Any]) -> Advice:
     return Advice("disks", reasons=lambda: (Reason("disks", sentence),), details=lambda: details)
 
 
-def _plan_details(plan: Plan, limit: int) -> Callable[[], Mapping[str, Any]]:
+def _plan_details(plan: DrivePlan, limit: int) -> Callable[[], Mapping[str, Any]]:
     """Return a function that summarises which drives a pod's volumes would use on its `limit` best nodes."""
 
     def summarise() -> Mapping[str, Any]:

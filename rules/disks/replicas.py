@@ -6,8 +6,8 @@ from dataclasses import dataclass, replace
 from msgspec import structs
 
 from pipeline.disk_records import DiskPod, Reservation, ReservedRequest
-from rules.disks.inventory import Inventory, build_inventory
-from rules.disks.plan import Plan, plan_volumes
+from rules.disks.inventory import DiskIndex, build_inventory
+from rules.disks.plan import DrivePlan, plan_volumes
 from rules.disks.reservations import reservation_name
 from rules.disks.taints import TAINT
 from rules.disks.volume_requests import volume_requests
@@ -19,12 +19,12 @@ class ReplicaPlan:
 
     pod: str
     node: str
-    plan: Plan
+    plan: DrivePlan
 
 
 def plan_replicas(
     pods: Sequence[DiskPod],
-    inventory: Inventory,
+    inventory: DiskIndex,
     nodes: Iterable[str] | None = None,
     *,
     sequential: bool = False,
@@ -46,7 +46,7 @@ def plan_replicas(
     return plans
 
 
-def _assume_reserved(inventory: Inventory, pod: DiskPod, replica: ReplicaPlan) -> Inventory:
+def _assume_reserved(inventory: DiskIndex, pod: DiskPod, replica: ReplicaPlan) -> DiskIndex:
     """Return the inventory with a pod, its reservation on one node, and the taints of its dedicated drives."""
     chosen = replica.plan.plan[replica.node]
     objects = inventory.objects

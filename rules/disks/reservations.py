@@ -10,8 +10,8 @@ from typing import Any, Final, Literal
 
 from pipeline.disk_records import CapacityRequest, DiskPod, Reservation
 from rules.disks.annotations import Affinities, Strength
-from rules.disks.inventory import Inventory
-from rules.disks.plan import Plan
+from rules.disks.inventory import DiskIndex
+from rules.disks.plan import DrivePlan
 from rules.disks.volume_requests import volume_requests
 
 Json = dict[str, Any]
@@ -42,7 +42,7 @@ def reservation_name(namespace: str, pod: str) -> str:
     return f"{namespace}-{pod}"
 
 
-def matches_claims(reservation: Reservation, pod: DiskPod, inventory: Inventory) -> bool:
+def matches_claims(reservation: Reservation, pod: DiskPod, inventory: DiskIndex) -> bool:
     """Return whether the pod has an unbound claim of the same name, class and size for each reserved volume.
 
     It may have further claims, because the driver removes a volume from the reservation before its claim is bound.
@@ -134,7 +134,7 @@ def _typed_request(kind: str, strength: Strength) -> Json:
     return {"Type": f"{kind}_{strength.upper()}"}
 
 
-def decided_spec(spec: Mapping[str, Any], plan: Plan, node_ids: Mapping[str, str]) -> Json | None:
+def decided_spec(spec: Mapping[str, Any], plan: DrivePlan, node_ids: Mapping[str, str]) -> Json | None:
     """Return the spec of a pod's disk reservation, updated with the status and the drives that `plan` chose.
 
     The result is None if planning must wait, for example for a missing PersistentVolumeClaim. Nodes and drives keep

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from pipeline.disk_records import DRIVER, STORAGE_GROUP, CapacityRequest, DiskPod, Volume
-from rules.disks.inventory import Inventory
+from rules.disks.inventory import DiskIndex
 from rules.disks.sizes import normalize_class
 
 
@@ -16,7 +16,7 @@ class VolumeRequests:
     missing: tuple[str, ...]
 
 
-def volume_requests(pod: DiskPod, inventory: Inventory) -> VolumeRequests:
+def volume_requests(pod: DiskPod, inventory: DiskIndex) -> VolumeRequests:
     """List the volumes that a pod needs, skipping lost claims, claims without a class and other CSI drivers.
 
     Claims and storage classes that do not exist yet are listed in `missing`; planning must wait for them.
@@ -54,5 +54,5 @@ class PodVolumes:
     """
 
     pod: DiskPod
-    inventory: Inventory
+    inventory: DiskIndex
     symmetric: bool = False

@@ -45,13 +45,13 @@ class Plan:
 
 
 @dataclass(frozen=True, slots=True)
-class Rejection:
+class PlacementRefusal:
     """All reasons why a job cannot be placed."""
 
     conflicts: tuple[Conflict, ...]
 
 
-def plan_job(job: Job, cluster: JobNodes, solve: Solver) -> Plan | Rejection:
+def plan_job(job: Job, cluster: JobNodes, solve: Solver) -> Plan | PlacementRefusal:
     """Plan a job, or return every conflict that prevents it.
 
     The result is exact: a plan has a valid placement and a rejected job has none, except that a solver timeout gives
@@ -77,14 +77,14 @@ def plan_job(job: Job, cluster: JobNodes, solve: Solver) -> Plan | Rejection:
     problems += conflicts.node_count_conflicts(job, placeable, problems)
     too_large = tuple(conflicts.total_size_conflicts(cluster, placeable))
     if problems:
-        return Rejection((*dict.fromkeys(problems), *too_large))
+        return PlacementRefusal((*dict.fromkeys(problems), *too_large))
     chosen = _assign_pools(
         job, cluster, {pool.name: candidates[pool.name] for pool in sized_pools(job)}, units, solve
     )
-    if isinstance(chosen, Rejection):
-        return Rejection((*chosen.conflicts, *too_large))
+    if isinstance(chosen, PlacementRefusal):
+        return PlacementRefusal((*chosen.conflicts, *too_large))
     if too_large:
-        return Rejection(too_large)
+        return PlacementRefusal(too_large)
     members = normalize_order(job, chosen)
     current = {
         unit.number: node
@@ -115,7 +115,7 @@ def _assign_pools(
     candidates: Mapping[str, int],
     units: Sequence[Unit],
     solve: Solver,
-) -> Mapping[str, Sequence[int]] | Rejection:
+) -> Mapping[str, Sequence[int]] | PlacementRefusal:
     pools = sized_pools(job)
     preferred = choose_members(job, cluster, candidates, members_from_labels(job, cluster), units)
     complete = all(len(preferred[pool.name]) == pool.size for pool in pools)
@@ -126,15 +126,15 @@ def _assign_pools(
     if solution == "undecided":
         return _undecided(hard_units(units, slots))
     if isinstance(solution, str):
-        return Rejection((explain_infeasible(units, slots, solve),))
+        return PlacementRefusal((explain_infeasible(units, slots, solve),))
     return solution
 
 
-def _undecided(units: Sequence[Unit]) -> Rejection:
+def _undecided(units: Sequence[Unit]) -> PlacementRefusal:
     pes = [pe for unit in units for pe in unit.pes]
     tokens = [token for unit in units for token in unit.exlocations]
     message = "the search for a placement reached its time limit; raise --deadline"
-    return Rejection((make_conflict("undecided", pes, tokens, message),))
+    return PlacementRefusal((make_conflict("undecided", pes, tokens, message),))
 
 
 def _exclusive_pools(job: Job) -> list[str]:

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from msgspec import structs
 
-from pipeline.records import Labels, Pod, PodSelection, Requirement
+from pipeline.records import Labels, Pod, PodSelection, SelectorRequirement
 from rules.framework.advice import Json, PodFields, PodTerm, RequiredNodeTerm, ResolvedTerm
 from rules.hosts.label_keys import JOB_LABEL, PE_LABEL
 
@@ -49,7 +49,7 @@ class PodRules:
         for term in self.terms:
             if term.anti == anti and term.weight is None:
                 requirements = tuple(
-                    Requirement(expression.key, expression.operator, expression.values)
+                    SelectorRequirement(expression.key, expression.operator, expression.values)
                     for expression in term.expressions
                 )
                 yield PodSelection(requirements, term.topology_key, (pod.namespace,))

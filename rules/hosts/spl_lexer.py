@@ -24,7 +24,7 @@ _MAX_SOURCE_LENGTH: Final = 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Token:
+class SplToken:
     """A token with its position. `kind` is name, number, text (a string without its quotes), sign or end."""
 
     kind: str
@@ -47,15 +47,15 @@ class Cursor:
         self._position = 0
 
     @property
-    def next(self) -> Token:
+    def next(self) -> SplToken:
         """The next token."""
         return self._tokens[self._position]
 
-    def peek(self, steps: int = 1) -> Token:
+    def peek(self, steps: int = 1) -> SplToken:
         """Return the token `steps` positions after the next one, without consuming anything."""
         return self._tokens[min(self._position + steps, len(self._tokens) - 1)]
 
-    def take(self) -> Token:
+    def take(self) -> SplToken:
         """Consume and return the next token."""
         token = self._tokens[self._position]
         self._position = min(self._position + 1, len(self._tokens) - 1)
@@ -69,11 +69,11 @@ class Cursor:
         """Consume the next token if it is this keyword or punctuation mark, and return whether it was."""
         return self.at(value) and bool(self.take())
 
-    def expect(self, value: str) -> Token:
+    def expect(self, value: str) -> SplToken:
         """Consume the next token, which must be this keyword or punctuation mark."""
         return self.take() if self.at(value) else self.fail(f"expected {value!r}, not {self.next}")
 
-    def expect_kind(self, kind: str, description: str) -> Token:
+    def expect_kind(self, kind: str, description: str) -> SplToken:
         """Consume the next token, which must be of this kind. `description` is used in the error."""
         return self.take() if self.next.kind == kind else self.fail(f"expected {description}, not {self.next}")
 
@@ -95,31 +95,31 @@ class Cursor:
         else:
             self.take()
 
-    def fail(self, message: str, token: Token | None = None) -> NoReturn:
+    def fail(self, message: str, token: SplToken | None = None) -> NoReturn:
         """Raise `BadInput` at `token`, which defaults to the next token."""
         token = token or self.next
         raise BadInput(f"{self.source}: line {token.line}, column {token.column}: {message}")
 
-    def _scan(self, text: str) -> list[Token]:
-        tokens: list[Token] = []
+    def _scan(self, text: str) -> list[SplToken]:
+        tokens: list[SplToken] = []
         line = 1
         line_start = 0
         for match in _TOKEN.finditer(text):
             kind = str(match.lastgroup)
             value = match[0]
-            token = Token(kind, value, line, match.start() - line_start + 1)
+            token = SplToken(kind, value, line, match.start() - line_start + 1)
             if kind == "open":
                 self.fail("a string is not closed" if value == '"' else "a comment is not closed", token)
             if kind == "text":
-                token = Token(kind, self._unescape(token), line, token.column)
+                token = SplToken(kind, self._unescape(token), line, token.column)
             if kind != "space":
                 tokens.append(token)
             if breaks := value.count("\n"):
                 line = line + breaks
                 line_start = match.start() + value.rindex("\n") + 1
-        return [*tokens, Token("end", "", line, len(text) - line_start + 1)]
+        return [*tokens, SplToken("end", "", line, len(text) - line_start + 1)]
 
-    def _unescape(self, token: Token) -> str:
+    def _unescape(self, token: SplToken) -> str:
         def replace(escape: re.Match[str]) -> str:
             code = escape[1]
             if len(code) == 5:

@@ -10,7 +10,7 @@ from typing import Final
 
 from rules.hosts.model import Operator, OperatorPlacement, Pe, Pool, group_by_shared_token
 from rules.hosts.spl_clauses import read_placement, read_pools
-from rules.hosts.spl_lexer import Cursor, Token
+from rules.hosts.spl_lexer import Cursor, SplToken
 
 _COMPOSITE_SECTIONS: Final = ("param", "type", "graph", "config")
 _MAX_DEPTH: Final = 64
@@ -22,7 +22,7 @@ _MAX_OPERATORS: Final = 20_000
 class _Config:
     placement: OperatorPlacement = field(default_factory=OperatorPlacement)
     pools: dict[str, Pool] = field(default_factory=dict)
-    pools_token: Token | None = None
+    pools_token: SplToken | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,13 +30,13 @@ class _Invocation:
     name: str
     kind: str
     config: _Config
-    token: Token
+    token: SplToken
 
 
 @dataclass(slots=True)
 class _Composite:
     name: str
-    token: Token
+    token: SplToken
     config: _Config = field(default_factory=_Config)
     graph: list[_Invocation] = field(default_factory=list)
 

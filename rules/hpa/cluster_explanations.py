@@ -14,8 +14,8 @@ from rules.framework.result_combination import Combined
 from rules.hpa.bin_packing import MAX_STATES, NO, UNDECIDED, YES, pack
 from rules.hpa.cluster_scoring import ClusterScores, build_pack_item
 from rules.hpa.fleet_capacity import Fleet
-from rules.hpa.model import Group, Label
-from rules.hpa.requirement_merging import ConsumerRequirement, Workload, merge_requirements
+from rules.hpa.model import IntentGroup, Label
+from rules.hpa.requirement_merging import ConsumerRequirement, MergedWorkload, merge_requirements
 from rules.hpa.resource_quantities import Contradiction
 
 
@@ -34,7 +34,12 @@ class Unsatisfied(msgspec.Struct, frozen=True):
 
 
 def explain_rejection(
-    app: str, workloads: Sequence[Workload], fleet: Fleet, scored: ClusterScores, group: Group, combined: Combined
+    app: str,
+    workloads: Sequence[MergedWorkload],
+    fleet: Fleet,
+    scored: ClusterScores,
+    group: IntentGroup,
+    combined: Combined,
 ) -> Iterator[Unsatisfied]:
     """Yield the reasons why an application has too few clusters, one reason per cluster."""
     names = set(fleet.clusters)
@@ -61,7 +66,7 @@ def explain_rejection(
 
 
 def explain_unfit_clusters(
-    app: str, workloads: Sequence[Workload], fleet: Fleet, scored: ClusterScores, among: Mask
+    app: str, workloads: Sequence[MergedWorkload], fleet: Fleet, scored: ClusterScores, among: Mask
 ) -> Iterator[Unsatisfied]:
     """Yield the most specific reason why the intents do not fit on each cluster in `among`.
 
@@ -121,8 +126,8 @@ def explain_unfit_clusters(
         yield Unsatisfied(app, "", "", _cluster_names(fleet, undecided), message)
 
 
-def _pack_alone(fleet: Fleet, workload: Workload, requirements: Sequence[ConsumerRequirement]) -> Any:
-    reduced = Workload(
+def _pack_alone(fleet: Fleet, workload: MergedWorkload, requirements: Sequence[ConsumerRequirement]) -> Any:
+    reduced = MergedWorkload(
         workload.app, workload.kind, workload.namespace, workload.name, workload.replicas, tuple(requirements), ()
     )
     return pack(fleet, [build_pack_item(fleet, reduced)])
@@ -133,7 +138,7 @@ def _cluster_names(fleet: Fleet, mask: Mask) -> tuple[str, ...]:
 
 
 def explain_clusters(
-    app: str, workloads: Sequence[Workload], fleet: Fleet, scored: ClusterScores, combined: Combined
+    app: str, workloads: Sequence[MergedWorkload], fleet: Fleet, scored: ClusterScores, combined: Combined
 ) -> Mapping[str, list[str]]:
     """Return explanations by cluster: the optional requirements it grants, or why it was rejected."""
     sentences: dict[str, list[str]] = {name: [] for name in fleet.clusters}

@@ -13,8 +13,8 @@ from rules.hpa.candidate_list_format import Partition, render_partition
 from rules.hpa.cluster_explanations import Unsatisfied, explain_rejection
 from rules.hpa.cluster_scoring import ClusterScores, build_pack_item, score_clusters
 from rules.hpa.fleet_capacity import Fleet
-from rules.hpa.model import Allocatable, Consumer, Group, Intents, Requirement
-from rules.hpa.requirement_merging import ConsumerRequirement, Workload, iter_workloads
+from rules.hpa.model import Allocatable, HardwareRequirement, IntentGroup, Intents, PodConsumer
+from rules.hpa.requirement_merging import ConsumerRequirement, MergedWorkload, iter_workloads
 
 RULE: Final = "hpa"
 GROUP: Final = "group"
@@ -30,8 +30,8 @@ class Application:
 
     key: str
     name: str
-    group: Group
-    workloads: tuple[Workload, ...]
+    group: IntentGroup
+    workloads: tuple[MergedWorkload, ...]
     scored: ClusterScores
     advice: Advice
 
@@ -125,7 +125,7 @@ def place_applications(
     return PlacementResult(fleet, applications, remaining, tuple(unsatisfied))
 
 
-def _group_advice(group: Group, fleet: Fleet) -> list[Advice]:
+def _group_advice(group: IntentGroup, fleet: Fleet) -> list[Advice]:
     if group.clusters is None:
         return []
     index = {name: number for number, name in enumerate(fleet.clusters)}
@@ -165,7 +165,7 @@ def _explain_competition(
             yield Unsatisfied(app.key, "", "", fleet.clusters, f"{prefix}{message}")
 
 
-def _resource_requirements(application: Application) -> Iterator[tuple[Consumer, Requirement, str]]:
+def _resource_requirements(application: Application) -> Iterator[tuple[PodConsumer, HardwareRequirement, str]]:
     """Yield each mandatory requirement for an amount of a resource, with its consumer and the resource's name."""
     for workload in application.workloads:
         for consumer, requirement in workload.mandatory:

@@ -16,7 +16,7 @@ from featurestore.array_types import Mask
 from rules.framework.result_combination import Scores
 from rules.hpa.bin_packing import NO, YES, PackItem, Verdicts, pack
 from rules.hpa.fleet_capacity import Fleet
-from rules.hpa.requirement_merging import ConsumerRequirement, Workload, merge_requirements
+from rules.hpa.requirement_merging import ConsumerRequirement, MergedWorkload, merge_requirements
 from rules.hpa.resource_quantities import Contradiction
 
 #: Up to this many optional requirements, every combination is tried.
@@ -36,7 +36,7 @@ class ClusterScores:
 
     verdicts: Verdicts
     scores: Scores
-    optional: tuple[tuple[Workload, ConsumerRequirement], ...]
+    optional: tuple[tuple[MergedWorkload, ConsumerRequirement], ...]
     granted: np.ndarray[tuple[int], np.dtype[np.int64]]
 
     def granted_requirements(self, cluster: int) -> list[ConsumerRequirement]:
@@ -45,7 +45,7 @@ class ClusterScores:
         return [requirement for index, (_, requirement) in enumerate(self.optional) if bits >> index & 1]
 
 
-def build_pack_item(fleet: Fleet, workload: Workload, optional: Sequence[ConsumerRequirement] = ()) -> PackItem:
+def build_pack_item(fleet: Fleet, workload: MergedWorkload, optional: Sequence[ConsumerRequirement] = ()) -> PackItem:
     """Describe a workload for bin packing: its replicas, the requests of each, and the eligible nodes.
 
     The result includes the mandatory requirements and those in `optional`.
@@ -60,7 +60,7 @@ def build_pack_item(fleet: Fleet, workload: Workload, optional: Sequence[Consume
     return PackItem(workload.replicas, {"pods": 1, **merged.total_requests()}, eligible)
 
 
-def score_clusters(fleet: Fleet, workloads: Sequence[Workload]) -> ClusterScores:
+def score_clusters(fleet: Fleet, workloads: Sequence[MergedWorkload]) -> ClusterScores:
     """Score every cluster for one application. Workloads without requirements are ignored."""
     constrained = [workload for workload in workloads if workload.mandatory or workload.optional]
     optional = tuple((owner, pair) for owner in constrained for pair in owner.optional)
@@ -73,7 +73,7 @@ def score_clusters(fleet: Fleet, workloads: Sequence[Workload]) -> ClusterScores
 
 
 def _grant_optional(
-    fleet: Fleet, workloads: Sequence[Workload], scored: ClusterScores, weights: Sequence[int]
+    fleet: Fleet, workloads: Sequence[MergedWorkload], scored: ClusterScores, weights: Sequence[int]
 ) -> None:
     """Find the optional requirements of highest total weight that fit on each cluster, and update `scored`.
 
@@ -119,7 +119,9 @@ def subsets_by_weight(members: Sequence[int], weights: Sequence[int]) -> Iterato
         yield sum(1 << index for index in subset)
 
 
-def _pack_with_optional(fleet: Fleet, workloads: Sequence[Workload], scored: ClusterScores, bits: int) -> Verdicts:
+def _pack_with_optional(
+    fleet: Fleet, workloads: Sequence[MergedWorkload], scored: ClusterScores, bits: int
+) -> Verdicts:
     selected: dict[int, list[ConsumerRequirement]] = {}
     for index, (owner, requirement) in enumerate(scored.optional):
         if bits >> index & 1:
@@ -130,7 +132,7 @@ def _pack_with_optional(fleet: Fleet, workloads: Sequence[Workload], scored: Clu
 
 
 def _pack_workloads(
-    fleet: Fleet, workloads: Sequence[Workload], optional: dict[int, list[ConsumerRequirement]]
+    fleet: Fleet, workloads: Sequence[MergedWorkload], optional: dict[int, list[ConsumerRequirement]]
 ) -> Verdicts:
     try:
         return pack(

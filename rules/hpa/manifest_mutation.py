@@ -10,11 +10,11 @@ from typing import Any, Final
 
 from pipeline.records import POD_TEMPLATE_PATHS
 from rules.hpa import resource_quantities
-from rules.hpa.model import Consumer
+from rules.hpa.model import PodConsumer
 from rules.hpa.requirement_merging import (
     ConsumerRequirement,
+    MergedWorkload,
     PodRequirements,
-    Workload,
     build_workload,
     merge_requirements,
 )
@@ -23,7 +23,7 @@ from rules.view.labels import matches_label
 
 _REQUESTS: Final = "requests"
 _LIMITS: Final = "limits"
-GrantedRequirements = Callable[[Workload], Iterable[ConsumerRequirement]]
+GrantedRequirements = Callable[[MergedWorkload], Iterable[ConsumerRequirement]]
 
 
 def check_pod_spec(spec: Mapping[str, Any], requirements: PodRequirements, owner: str) -> None:
@@ -205,7 +205,7 @@ class MutationResult:
 
 def mutate_manifests(
     manifests: Sequence[Any],
-    consumers: Iterable[Consumer],
+    consumers: Iterable[PodConsumer],
     cluster: str,
     granted: GrantedRequirements,
     make_scalar: Callable[[str], str] = str,
@@ -227,7 +227,7 @@ def mutate_manifests(
     """
     changed = copy.deepcopy(list(manifests))
     objects = [entry for document in changed for entry in iter_objects(document)]
-    by_object: dict[int, list[Consumer]] = {}
+    by_object: dict[int, list[PodConsumer]] = {}
     for consumer in consumers:
         if consumer.requirements:
             by_object.setdefault(_find_object(objects, consumer, cluster), []).append(consumer)
@@ -250,7 +250,7 @@ def iter_objects(document: Any) -> Iterator[MutableMapping[str, Any]]:
             yield document
 
 
-def _find_object(objects: Sequence[Mapping[str, Any]], consumer: Consumer, cluster: str) -> int:
+def _find_object(objects: Sequence[Mapping[str, Any]], consumer: PodConsumer, cluster: str) -> int:
     matches = [index for index, candidate in enumerate(objects) if _is_target(candidate, consumer)]
     if len(matches) == 1:
         return matches[0]
@@ -261,7 +261,7 @@ def _find_object(objects: Sequence[Mapping[str, Any]], consumer: Consumer, clust
     )
 
 
-def _is_target(manifest: Mapping[str, Any], consumer: Consumer) -> bool:
+def _is_target(manifest: Mapping[str, Any], consumer: PodConsumer) -> bool:
     metadata = manifest.get("metadata")
     if not isinstance(metadata, Mapping):
         return False
@@ -275,7 +275,7 @@ def _is_target(manifest: Mapping[str, Any], consumer: Consumer) -> bool:
 
 def _mutate_object(
     manifest: MutableMapping[str, Any],
-    consumers: Sequence[Consumer],
+    consumers: Sequence[PodConsumer],
     granted: GrantedRequirements,
     make_scalar: Callable[[str], str],
 ) -> Iterator[str]:

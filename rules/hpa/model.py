@@ -36,7 +36,7 @@ class Label:
 
 
 @dataclass(frozen=True, slots=True)
-class Requirement:
+class HardwareRequirement:
     """A resource amount or node label that a pod needs. The weight (1 to 10) ranks optional requirements."""
 
     name: str
@@ -52,7 +52,7 @@ class Requirement:
 
 
 @dataclass(frozen=True, slots=True)
-class Consumer:
+class PodConsumer:
     """The pods of one Kubernetes object, or one container in them, with their requirements.
 
     `container` and `namespace` are "" if they were not specified. `intent_path` is the path of the parent intent.
@@ -65,12 +65,12 @@ class Consumer:
     container: str
     namespace: str
     replicas: int
-    requirements: tuple[Requirement, ...]
+    requirements: tuple[HardwareRequirement, ...]
     intent_path: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
+class IntentGroup:
     """A deployment intent group.
 
     `clusters` is None if any cluster may be used. With `all_of`, applications must fit on every listed cluster.
@@ -91,11 +91,11 @@ class Intents:
         consumers: All consumers, sorted by API path.
     """
 
-    groups: Mapping[str, Group]
+    groups: Mapping[str, IntentGroup]
     apps: tuple[tuple[str, str], ...]
-    consumers: tuple[Consumer, ...]
+    consumers: tuple[PodConsumer, ...]
 
-    def group_of(self, consumer: Consumer) -> str:
+    def group_of(self, consumer: PodConsumer) -> str:
         """Return the API path of the set of applications (deployment intent group) that a workload belongs to."""
         return consumer.intent_path.rsplit("/", 2)[0]
 
@@ -109,8 +109,8 @@ class Intents:
         )
 
 
-def build_requirement(body: Mapping[str, Any]) -> Requirement:
-    """Convert the validated API body of a resource or node label requirement to a `Requirement`."""
+def build_requirement(body: Mapping[str, Any]) -> HardwareRequirement:
+    """Convert the validated API body of a resource or node label requirement to a `HardwareRequirement`."""
     spec = body["spec"]
     name = spec["name"]
     units = spec.get("units")
@@ -130,15 +130,15 @@ def build_requirement(body: Mapping[str, Any]) -> Requirement:
         need = Allocatable(name, request, limit)
     else:
         need = Label(name, spec["value"])
-    return Requirement(body["metadata"]["name"], spec.get("mandatory", False), spec.get("weight", 1), need)
+    return HardwareRequirement(body["metadata"]["name"], spec.get("mandatory", False), spec.get("weight", 1), need)
 
 
 def build_consumer(
-    body: Mapping[str, Any], app: str, requirements: Iterable[Requirement] = (), intent_path: str = ""
-) -> Consumer:
-    """Convert the validated API body that names a Kubernetes object or container to a `Consumer`."""
+    body: Mapping[str, Any], app: str, requirements: Iterable[HardwareRequirement] = (), intent_path: str = ""
+) -> PodConsumer:
+    """Convert the validated API body that names a Kubernetes object or container to a `PodConsumer`."""
     target = body["spec"]["consumer"]
-    return Consumer(
+    return PodConsumer(
         name=body["metadata"]["name"],
         app=app,
         kind=target.get("kind", DEFAULT_KIND),
@@ -156,10 +156,10 @@ def build_intents(items: Iterable[tuple[str, Mapping[str, Any]]]) -> Intents:
 
     Paths have no leading slash, and parents must come before their children.
     """
-    groups: dict[str, Group] = {}
+    groups: dict[str, IntentGroup] = {}
     apps: dict[str, str] = {}
     consumer_bodies: dict[str, Mapping[str, Any]] = {}
-    requirements: dict[str, list[Requirement]] = {}
+    requirements: dict[str, list[HardwareRequirement]] = {}
     for path, body in items:
         match _LEVEL_BY_DEPTH.get(path.count("/")), path.split("/")[-2]:
             case "group", "deployment-intent-groups":
@@ -177,15 +177,15 @@ def build_intents(items: Iterable[tuple[str, Mapping[str, Any]]]) -> Intents:
         intent_path = path.rsplit("/", 2)[0]
         consumers.append(build_consumer(body, apps[intent_path], requirements[path], intent_path))
     return Intents(
-        groups={group: groups.get(group, Group(group)) for group in sorted({*groups, *group_paths.values()})},
+        groups={group: groups.get(group, IntentGroup(group)) for group in sorted({*groups, *group_paths.values()})},
         apps=tuple(sorted({(group_paths[path], app) for path, app in apps.items()})),
         consumers=tuple(consumers),
     )
 
 
-def _build_group(path: str, body: Mapping[str, Any]) -> Group:
+def _build_group(path: str, body: Mapping[str, Any]) -> IntentGroup:
     placement = (body.get("spec") or {}).get("placement") or {}
     for field, all_of in (("anyOf", False), ("allOf", True)):
         if placement.get(field):
-            return Group(path, tuple(placement[field]), all_of)
-    return Group(path)
+            return IntentGroup(path, tuple(placement[field]), all_of)
+    return IntentGroup(path)

@@ -17,7 +17,7 @@ from rules.framework.request import Request
 from rules.framework.result_combination import Candidates
 from rules.hpa import manifest_mutation
 from rules.hpa.cluster_scoring import MAX_EXACT_OPTIONAL, subsets_by_weight
-from rules.hpa.model import DEFAULT_NAMESPACE, Consumer, Intents
+from rules.hpa.model import DEFAULT_NAMESPACE, Intents, PodConsumer
 from rules.hpa.requirement_merging import ConsumerRequirement, PodRequirements, build_workload, merge_requirements
 from rules.hpa.resource_quantities import Contradiction
 from rules.plugins.node_selector_filter import filter_node_affinity
@@ -39,7 +39,7 @@ class ConsumerIndex:
     `version` changes whenever the stored intents change.
     """
 
-    consumers: tuple[Consumer, ...] = ()
+    consumers: tuple[PodConsumer, ...] = ()
     version: int = 0
     by_object: Mapping[tuple[str, str, str], tuple[int, ...]] = field(default_factory=dict)
 
@@ -130,7 +130,7 @@ class IntentInput:
 
 
 def resolve_intents(
-    request: Request, consumers: Sequence[Consumer], view: View, policy: Policy
+    request: Request, consumers: Sequence[PodConsumer], view: View, policy: Policy
 ) -> tuple[IntentInput, Mapping[str, Any]]:
     """Return what the matching hardware intents require of a pod, and the pod with those requirements applied.
 

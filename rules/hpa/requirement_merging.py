@@ -7,10 +7,10 @@ containers add up, and the node must have every required label.
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
-from rules.hpa.model import Consumer, Intents, Label, Requirement
+from rules.hpa.model import HardwareRequirement, Intents, Label, PodConsumer
 from rules.hpa.resource_quantities import Contradiction, requires_equal_limit
 
-ConsumerRequirement = tuple[Consumer, Requirement]
+ConsumerRequirement = tuple[PodConsumer, HardwareRequirement]
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +64,7 @@ def _min_limit(first: int | None, second: int | None) -> int | None:
 
 
 @dataclass(frozen=True, slots=True)
-class Workload:
+class MergedWorkload:
     """A Kubernetes object with its replica count and the requirements of each replica."""
 
     app: str
@@ -81,9 +81,9 @@ class Workload:
         return ", ".join(sorted({consumer.name for consumer, _ in (*self.mandatory, *self.optional)}))
 
 
-def iter_workloads(intents: Intents, group: str, app: str) -> Iterator[Workload]:
+def iter_workloads(intents: Intents, group: str, app: str) -> Iterator[MergedWorkload]:
     """Yield the workloads of an application, sorted by kind, namespace and name."""
-    by_object: dict[tuple[str, str, str], list[Consumer]] = {}
+    by_object: dict[tuple[str, str, str], list[PodConsumer]] = {}
     for consumer in intents.consumers:
         if consumer.app == app and intents.group_of(consumer) == group:
             by_object.setdefault((consumer.kind, consumer.namespace, consumer.object), []).append(consumer)
@@ -91,14 +91,16 @@ def iter_workloads(intents: Intents, group: str, app: str) -> Iterator[Workload]
         yield build_workload(app, kind, namespace, name, consumers)
 
 
-def build_workload(app: str, kind: str, namespace: str, name: str, consumers: Iterable[Consumer]) -> Workload:
-    """Collect the mandatory and optional hardware requirements of one Kubernetes object in a `Workload`."""
+def build_workload(
+    app: str, kind: str, namespace: str, name: str, consumers: Iterable[PodConsumer]
+) -> MergedWorkload:
+    """Collect the mandatory and optional hardware requirements of one Kubernetes object in a `MergedWorkload`."""
     consumer_list = list(consumers)
     requirements = sorted(
         ((consumer, requirement) for consumer in consumer_list for requirement in consumer.requirements),
         key=lambda pair: (pair[0].intent_path, pair[0].name, pair[1].name),
     )
-    return Workload(
+    return MergedWorkload(
         app=app,
         kind=kind,
         namespace=namespace,

@@ -275,7 +275,7 @@ def _build_body(body: Body, spec: Any) -> Body:
 
 
 @dataclass(frozen=True, slots=True)
-class Level:
+class PathLevel:
     """One type of object in the nested URL paths of the hardware intent API, such as a project or an application.
 
     Attributes:
@@ -305,9 +305,9 @@ class Level:
 
 
 #: All item types, by level name.
-LEVELS: Final[Mapping[str, Level]] = {
-    "project": Level("projects", "", ("project",), validate_parent, Parent, "project"),
-    "composite_app": Level(
+LEVELS: Final[Mapping[str, PathLevel]] = {
+    "project": PathLevel("projects", "", ("project",), validate_parent, Parent, "project"),
+    "composite_app": PathLevel(
         "composite-apps",
         "project",
         ("composite_app", "version"),
@@ -315,8 +315,8 @@ LEVELS: Final[Mapping[str, Level]] = {
         CompositeApp,
         "composite application",
     ),
-    "app": Level("apps", "composite_app", ("app",), validate_parent, Parent, "application"),
-    "group": Level(
+    "app": PathLevel("apps", "composite_app", ("app",), validate_parent, Parent, "application"),
+    "group": PathLevel(
         "deployment-intent-groups",
         "composite_app",
         ("group",),
@@ -324,7 +324,7 @@ LEVELS: Final[Mapping[str, Level]] = {
         Group,
         "deployment intent group",
     ),
-    "intent": Level(
+    "intent": PathLevel(
         "hpa-intents",
         "group",
         ("intent",),
@@ -334,7 +334,7 @@ LEVELS: Final[Mapping[str, Level]] = {
         immutable_with_children=True,
         filter_params=("intent",),
     ),
-    "consumer": Level(
+    "consumer": PathLevel(
         "hpa-resource-consumers",
         "intent",
         ("consumer",),
@@ -344,7 +344,7 @@ LEVELS: Final[Mapping[str, Level]] = {
         immutable_with_children=True,
         filter_params=("consumer",),
     ),
-    "requirement": Level(
+    "requirement": PathLevel(
         "resource-requirements",
         "consumer",
         ("requirement",),
@@ -353,11 +353,11 @@ LEVELS: Final[Mapping[str, Level]] = {
         "resource requirement",
         filter_params=("requirement", "resource"),
     ),
-    "cluster": Level("clusters", "", ("cluster",), validate_parent, Parent, "cluster"),
+    "cluster": PathLevel("clusters", "", ("cluster",), validate_parent, Parent, "cluster"),
 }
 
 
-def level_chain(name: str) -> Iterator[Level]:
+def level_chain(name: str) -> Iterator[PathLevel]:
     """Yield the API item types from the root down to the named one, such as project, composite app, app."""
     level = LEVELS[name]
     if level.parent:
@@ -380,7 +380,7 @@ def _placeholder(part: str) -> str:
     return f"{{{part}}}"
 
 
-def _item_segments(level: Level) -> str:
+def _item_segments(level: PathLevel) -> str:
     return "/".join([level.segment, *map(_placeholder, level.path_params)])
 
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 import numpy as np
 
 from featurestore.array_types import Mask
-from pipeline.records import Labels, PodSelection, Requirement
+from pipeline.records import Labels, PodSelection, SelectorRequirement
 from rules.framework.advice import PodTerm
 from rules.framework.request import Request
 from rules.plugins.pod_affinity_filter import accepted_by_running_pods
@@ -62,7 +62,7 @@ def _select(term: PodTerm, namespace: str, index: GroupIndex) -> Mask:
     """
     key = term.expressions[0].key
     values = frozenset(term.expressions[0].values)
-    requirements = tuple(Requirement(entry.key, entry.operator, entry.values) for entry in term.expressions)
+    requirements = tuple(SelectorRequirement(entry.key, entry.operator, entry.values) for entry in term.expressions)
     selection = PodSelection(requirements, term.topology_key, (namespace,), () if term.all_namespaces else None)
 
     def extract(labels: Labels) -> Label | None:

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from featurestore.array_types import Floats
-from pipeline.records import Requirement
+from pipeline.records import SelectorRequirement
 from rules.framework.advice import Advice, Expression, PodTerm, Reason, Term, empty_advice
 from rules.framework.request import Request
 from rules.framework.score_scaling import grades_to_scores
@@ -61,7 +61,7 @@ def prefer_service_locality(request: Request, view: View, policy: Policy) -> Adv
 
 def _count_nearby_pods(namespace: str, selector: Mapping[str, str], view: View, policy: Policy) -> Floats:
     """Return the number of the Service's pods in each node's topology domain."""
-    requirements = tuple(Requirement(key, "In", (value,)) for key, value in sorted(selector.items()))
+    requirements = tuple(SelectorRequirement(key, "In", (value,)) for key, value in sorted(selector.items()))
     groups = view.pods.groups
     counts = groups.count_by_node(groups.index.select_in_namespace(requirements, namespace), len(view.nodes))
     return view.nodes.sum_by_domain(policy.topology_key, counts.astype(np.float64))

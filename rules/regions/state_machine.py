@@ -40,7 +40,7 @@ _ACTIVE_STATES = (PROCESSING, DRAINING, PENDING, RESETTING)
 _RESET_STATES = (RESETTING, MAX)
 
 
-class Transition(NamedTuple):
+class StateTransition(NamedTuple):
     """One row of the transition table. The first row whose `states`, `event` type and `guard` match applies.
 
     `next` lists the possible resulting states. It is empty if the state does not change.
@@ -53,78 +53,88 @@ class Transition(NamedTuple):
     next: tuple[State, ...] = ()
 
 
-TRANSITIONS: tuple[Transition, ...] = (
-    Transition((STARTED,), BecameHealthy, transition_guards.CLEAN, transition_actions.START, (PROCESSING,)),
-    Transition((STARTED,), BecameHealthy, transition_guards.ALWAYS, transition_actions.START_BY_RESET, _RESET_STATES),
-    Transition((STARTED,), BecameUnhealthy, transition_guards.ALWAYS, transition_actions.STAY_UNHEALTHY),
-    Transition((STARTED,), OperatorDrain, transition_guards.TRIGGER_OPERATOR, transition_actions.REQUEST_RESET),
-    Transition((STARTED,), OperatorReset, transition_guards.FORCED, transition_actions.REQUEST_FORCED_RESET),
-    Transition((STARTED,), OperatorReset, transition_guards.ALWAYS, transition_actions.REQUEST_RESET),
-    Transition((PROCESSING,), DrainPeriod, transition_guards.CURRENT_TIMER, transition_actions.DRAIN, (DRAINING,)),
-    Transition(
+TRANSITIONS: tuple[StateTransition, ...] = (
+    StateTransition((STARTED,), BecameHealthy, transition_guards.CLEAN, transition_actions.START, (PROCESSING,)),
+    StateTransition(
+        (STARTED,), BecameHealthy, transition_guards.ALWAYS, transition_actions.START_BY_RESET, _RESET_STATES
+    ),
+    StateTransition((STARTED,), BecameUnhealthy, transition_guards.ALWAYS, transition_actions.STAY_UNHEALTHY),
+    StateTransition((STARTED,), OperatorDrain, transition_guards.TRIGGER_OPERATOR, transition_actions.REQUEST_RESET),
+    StateTransition((STARTED,), OperatorReset, transition_guards.FORCED, transition_actions.REQUEST_FORCED_RESET),
+    StateTransition((STARTED,), OperatorReset, transition_guards.ALWAYS, transition_actions.REQUEST_RESET),
+    StateTransition(
+        (PROCESSING,), DrainPeriod, transition_guards.CURRENT_TIMER, transition_actions.DRAIN, (DRAINING,)
+    ),
+    StateTransition(
         (PROCESSING,),
         OperatorDrain,
         transition_guards.CURRENT_DRAIN_REQUEST,
         transition_actions.DRAIN_ON_REQUEST,
         (DRAINING,),
     ),
-    Transition(
+    StateTransition(
         (DRAINING,), CheckpointDone, transition_guards.ALL_CHECKPOINTED, transition_actions.COMPLETE, (PROCESSING,)
     ),
-    Transition(
+    StateTransition(
         (DRAINING,),
         CheckpointDone,
         transition_guards.CHECKPOINT_LEAVES_BLOCKING,
         transition_actions.RESUME_AFTER_CHECKPOINT,
         (PENDING,),
     ),
-    Transition((DRAINING,), CheckpointDone, transition_guards.CHECKPOINT, transition_actions.MARK_CHECKPOINT),
-    Transition(
+    StateTransition((DRAINING,), CheckpointDone, transition_guards.CHECKPOINT, transition_actions.MARK_CHECKPOINT),
+    StateTransition(
         (DRAINING,),
         BlockingCheckpointDone,
         transition_guards.ALL_DRAINED,
         transition_actions.RESUME_AFTER_BLOCKING,
         (PENDING,),
     ),
-    Transition((DRAINING,), BlockingCheckpointDone, transition_guards.BLOCKING, transition_actions.MARK_BLOCKING),
-    Transition(
+    StateTransition(
+        (DRAINING,), BlockingCheckpointDone, transition_guards.BLOCKING, transition_actions.MARK_BLOCKING
+    ),
+    StateTransition(
         (PENDING,), CheckpointDone, transition_guards.ALL_PENDING, transition_actions.COMPLETE_PENDING, (PROCESSING,)
     ),
-    Transition((PENDING,), CheckpointDone, transition_guards.PENDING, transition_actions.MARK_CHECKPOINT),
-    Transition(
+    StateTransition((PENDING,), CheckpointDone, transition_guards.PENDING, transition_actions.MARK_CHECKPOINT),
+    StateTransition(
         (DRAINING, PENDING), DrainTimeout, transition_guards.CURRENT_TIMER, transition_actions.RESET, _RESET_STATES
     ),
-    Transition(
+    StateTransition(
         (RESETTING,), ResetDone, transition_guards.ALL_RESET, transition_actions.COMPLETE_RESET, (PROCESSING,)
     ),
-    Transition((RESETTING,), ResetDone, transition_guards.RESET, transition_actions.MARK_RESET),
-    Transition((RESETTING,), ResetTimeout, transition_guards.CURRENT_TIMER, transition_actions.RESET, _RESET_STATES),
-    Transition(
+    StateTransition((RESETTING,), ResetDone, transition_guards.RESET, transition_actions.MARK_RESET),
+    StateTransition(
+        (RESETTING,), ResetTimeout, transition_guards.CURRENT_TIMER, transition_actions.RESET, _RESET_STATES
+    ),
+    StateTransition(
         _ACTIVE_STATES, OperatorReset, transition_guards.FORCED, transition_actions.FORCED_RESET, (RESETTING,)
     ),
-    Transition(_ACTIVE_STATES, OperatorReset, transition_guards.ALWAYS, transition_actions.RESET, _RESET_STATES),
-    Transition(
+    StateTransition(_ACTIVE_STATES, OperatorReset, transition_guards.ALWAYS, transition_actions.RESET, _RESET_STATES),
+    StateTransition(
         _ACTIVE_STATES, BecameUnhealthy, transition_guards.ALWAYS, transition_actions.BECOME_UNHEALTHY, (UNHEALTHY,)
     ),
-    Transition(
+    StateTransition(
         (UNHEALTHY,), BecameHealthy, transition_guards.ALWAYS, transition_actions.RESET_HEALTHY, _RESET_STATES
     ),
-    Transition((UNHEALTHY,), OperatorReset, transition_guards.FORCED, transition_actions.ALLOW_MORE_ATTEMPTS),
-    Transition((MAX,), BecameHealthy, transition_guards.ALWAYS, transition_actions.STORE_HEALTHY),
-    Transition((MAX,), BecameUnhealthy, transition_guards.ALWAYS, transition_actions.STORE_UNHEALTHY),
-    Transition(
+    StateTransition((UNHEALTHY,), OperatorReset, transition_guards.FORCED, transition_actions.ALLOW_MORE_ATTEMPTS),
+    StateTransition((MAX,), BecameHealthy, transition_guards.ALWAYS, transition_actions.STORE_HEALTHY),
+    StateTransition((MAX,), BecameUnhealthy, transition_guards.ALWAYS, transition_actions.STORE_UNHEALTHY),
+    StateTransition(
         (MAX,),
         OperatorReset,
         transition_guards.FORCED_HEALTHY,
         transition_actions.FORCED_RESET_OF_EXHAUSTED,
         (RESETTING,),
     ),
-    Transition((MAX,), OperatorReset, transition_guards.FORCED, transition_actions.WAIT_FOR_HEALTH, (UNHEALTHY,)),
+    StateTransition(
+        (MAX,), OperatorReset, transition_guards.FORCED, transition_actions.WAIT_FOR_HEALTH, (UNHEALTHY,)
+    ),
 )
 
 
-def _index_transitions() -> dict[tuple[State, type[Any]], tuple[Transition, ...]]:
-    index: dict[tuple[State, type[Any]], list[Transition]] = defaultdict(list)
+def _index_transitions() -> dict[tuple[State, type[Any]], tuple[StateTransition, ...]]:
+    index: dict[tuple[State, type[Any]], list[StateTransition]] = defaultdict(list)
     for row in TRANSITIONS:
         for state in row.states:
             index[state, row.event].append(row)
@@ -135,7 +145,7 @@ _TRANSITION_INDEX = _index_transitions()
 _HEALTH_BY_EVENT: dict[type[Any], bool] = {BecameHealthy: True, BecameUnhealthy: False}
 
 
-def find_transition(region: Region, event: Event) -> Transition | None:
+def find_transition(region: Region, event: Event) -> StateTransition | None:
     """Return the first transition that matches the event, or None."""
     if type(event) in _HEALTH_BY_EVENT and _HEALTH_BY_EVENT[type(event)] is region.status.region_healthy:
         return None  # the health did not change

@@ -15,7 +15,7 @@ import numpy as np
 
 from featurestore.array_types import Ids, Ints, Mask
 from featurestore.records.trials import ENROLMENT_LABEL
-from pipeline.records import Labels, Pod, PodSelection, Requirement
+from pipeline.records import Labels, Pod, PodSelection, SelectorRequirement
 from rules.view.labels import matches_label
 from rules.view.memo import Memo
 
@@ -73,7 +73,7 @@ class GroupIndex:
         """Return a mask of the pod groups (pods with equal namespace and labels) that a pod affinity term selects."""
         return self.memo.get_or_compute(selection, lambda: self._select(selection))
 
-    def select_in_namespace(self, requirements: tuple[Requirement, ...] | None, namespace: str) -> Mask:
+    def select_in_namespace(self, requirements: tuple[SelectorRequirement, ...] | None, namespace: str) -> Mask:
         """Return a mask of the groups of identically labelled pods in a namespace that match a label selector."""
         return self.select(PodSelection(requirements, "", (namespace,)))
 
@@ -102,7 +102,7 @@ class GroupIndex:
             mask &= self._match_requirement(requirement)
         return mask
 
-    def _match_requirement(self, requirement: Requirement) -> Mask:
+    def _match_requirement(self, requirement: SelectorRequirement) -> Mask:
         matches = (matches_requirement(requirement, labels) for labels in self.labels)
         return self.memo.get_or_compute(requirement, lambda: np.fromiter(matches, dtype=np.bool_, count=len(self)))
 
@@ -135,7 +135,7 @@ class PodGroups:
         return frozenset(label for label, group in extracted if has_pods[group])
 
 
-def matches_requirement(requirement: Requirement, labels: Labels) -> bool:
+def matches_requirement(requirement: SelectorRequirement, labels: Labels) -> bool:
     """Return whether labels meet one requirement of a selector."""
     return matches_label(requirement.operator, requirement.values, labels.get(requirement.key))
 

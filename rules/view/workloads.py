@@ -12,7 +12,7 @@ import msgspec
 
 from pipeline.objects import api_structs
 from pipeline.objects.workloads import KINDS, Workload, identify_workload
-from pipeline.records import Labels, Requirement
+from pipeline.records import Labels, SelectorRequirement
 from pipeline.workload_names import WorkloadName
 from rules.view.labels import is_valid_label_value
 from rules.view.pod_groups import matches_requirement
@@ -23,7 +23,7 @@ class LabelSelector:
     """A Kubernetes label selector: its ``matchLabels`` as sorted pairs, and its ``matchExpressions``."""
 
     labels: tuple[tuple[str, str], ...] = ()
-    requirements: tuple[Requirement, ...] = ()
+    requirements: tuple[SelectorRequirement, ...] = ()
 
     @classmethod
     def parse(cls, selector: str | Mapping[str, Any] | None) -> "LabelSelector | None":
@@ -35,7 +35,7 @@ class LabelSelector:
             return None
         labels = tuple(sorted((wire.match_labels or {}).items()))
         requirements = tuple(
-            Requirement(entry.key, entry.operator, tuple(entry.values or ()))
+            SelectorRequirement(entry.key, entry.operator, tuple(entry.values or ()))
             for entry in wire.match_expressions or ()
         )
         # An invalid value would make the API server reject each pod that gets a term with this selector.

@@ -14,7 +14,7 @@ from colocation_advisor.server.api.sources import read_sources
 from colocation_advisor.server.metrics.model import training_metrics
 from interference.registry.snapshot_file import write_snapshot
 from jobs.config import Settings
-from jobs.runtime.status_files import STATUS_FILE, JobStatus, Status, write_status
+from jobs.runtime.status_files import STATUS_FILE, ScheduledJobStatus, SupervisorStatus, write_status
 from tests.support.service import FakeBackend, serve_app
 from tests.support.snapshots import snapshot, table
 
@@ -120,5 +120,5 @@ def test_the_health_page_says_how_far_the_training_is_behind(pages):
 def test_a_training_that_was_killed_at_its_limit_is_behind(tmp_path, seconds, expected):
     health = table("health", [TRAINING | {"outcome": "ok", "reason": ""}])
     current = replace(SNAPSHOT, tables={**SNAPSHOT.tables, "health": health})
-    write_status(Status(jobs={"learn": JobStatus(last_seconds=seconds)}), tmp_path / STATUS_FILE)
+    write_status(SupervisorStatus(jobs={"learn": ScheduledJobStatus(last_seconds=seconds)}), tmp_path / STATUS_FILE)
     assert read_sources(lambda: current, Settings(), tmp_path).training_behind_s == expected

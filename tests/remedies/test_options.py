@@ -7,7 +7,7 @@ from featurestore.records.finding_parts import Severity
 from featurestore.records.findings import CpuLimit, Findings, Neighbours, OvercommittedNode, OwnLoad, SlowNode
 from featurestore.records.verdicts import Reason, Verdict
 from pipeline.records import Taint
-from remedies.cpu_weights import Demand, predict_wait
+from remedies.cpu_weights import CpuDemand, predict_wait
 from remedies.drafts import Option
 from remedies.model.pod_cpu import classify_qos, round_up
 from remedies.options import (
@@ -63,9 +63,9 @@ def shares(option: Option) -> list[float]:
 
 def test_weights_are_spread_over_the_cores_in_use() -> None:
     # The weights are 6 / 4 and 4 / 8, so the speed is 3/4 at the load 1/2.
-    assert predict_wait(Demand(6, 2), Demand(4, 8)) == pytest.approx(1)
-    assert predict_wait(Demand(1, 2), Demand(4, 8)) == pytest.approx(0.5 / 0.02 - 1)
-    assert predict_wait(Demand(0, 0), Demand(0.025, 1)) == pytest.approx(1)
+    assert predict_wait(CpuDemand(6, 2), CpuDemand(4, 8)) == pytest.approx(1)
+    assert predict_wait(CpuDemand(1, 2), CpuDemand(4, 8)) == pytest.approx(0.5 / 0.02 - 1)
+    assert predict_wait(CpuDemand(0, 0), CpuDemand(0.025, 1)) == pytest.approx(1)
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from featurestore.records.findings import (
 )
 from featurestore.records.proofs import ChangeKind, FixVerdict, KnownChange, Proof
 from pipeline.objects.pods import EPOCH
-from remedies.cpu_weights import Demand, predict_wait
+from remedies.cpu_weights import CpuDemand, predict_wait
 from remedies.drafts import Draft
 from remedies.edits import keep_apart, set_request
 from remedies.model.cluster import Cluster
@@ -65,7 +65,9 @@ def commands(action: Action) -> list[str]:
 @pytest.mark.parametrize(("victim", "aggressor", "measured"), [(0.2, 0.1, 43), (0.8, 0.1, 5), (0.1, 0.01, 1)])
 def test_model_predicts_the_gains_measured_with_cgroups(victim: float, aggressor: float, measured: float) -> None:
     """A service at 0.16 cores was 98 % slower next to a busy worker when both requested 100m."""
-    before, after = (predict_wait(Demand(v, 0.16), Demand(a, 0.82)) for v, a in ((0.1, 0.1), (victim, aggressor)))
+    before, after = (
+        predict_wait(CpuDemand(v, 0.16), CpuDemand(a, 0.82)) for v, a in ((0.1, 0.1), (victim, aggressor))
+    )
     assert 1 / 1.3 < (1 - after / before) / (1 - measured / 98) < 1.3
 
 
@@ -176,7 +178,7 @@ def test_absurd_quantities_do_not_end_the_plan(cores: str) -> None:
     limits = policy("LimitRange", "batch", limits=[{"type": "Container", "default": {"cpu": cores}}])
     for hog in (SERVER, workload(HOG, [], container(request=cores))):
         assert first_action(build_findings(), build_cluster(THREE, SPREAD_WEB, hog, stranger, limits)).findings == [1]
-    assert predict_wait(Demand(1e18, 0.1), Demand(0.1, 1)) > 0
+    assert predict_wait(CpuDemand(1e18, 0.1), CpuDemand(0.1, 1)) > 0
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ import pytest
 from msgspec import structs
 
 from pipeline.objects import pod_from_mapping
-from pipeline.records import PodSelection, Requirement
+from pipeline.records import PodSelection, SelectorRequirement
 from rules.recommend import Recommendation, recommend
 from rules.runner_interface import RuleResults
 from rules.view.policy_settings import Policy
@@ -46,7 +46,7 @@ def strengths(recommendation: Recommendation) -> set[str]:
 
 def rejecting(key: str, value: str, where: str):
     """Return a running pod whose required anti-affinity rejects pods with a label."""
-    term = PodSelection((Requirement(key, "In", (value,)),), HOST, ("ow",))
+    term = PodSelection((SelectorRequirement(key, "In", (value,)),), HOST, ("ow",))
     return structs.replace(running_pod("guest/other", where), anti_affinity=(term,))
 
 

@@ -7,7 +7,7 @@ from jobs.disks.inputs import inventory_from_objects
 from pipeline.disk_records import DiskPod
 from pipeline.objects import disks as disk_parsing
 from rules.disks.annotations import ANTI_LABELS, ANTI_TYPES, DEDICATED, TOLERATIONS, TYPES
-from rules.disks.plan import Plan, plan_volumes
+from rules.disks.plan import DrivePlan, plan_volumes
 from rules.disks.taints import NO_SCHEDULE, TAINT
 
 GIB = 2**30
@@ -156,7 +156,7 @@ def plan_for(
     utilization: Mapping[str, float] | None = None,
     heavy_pods: frozenset[tuple[str, str]] = frozenset(),
     **options: Any,
-) -> Plan:
+) -> DrivePlan:
     """Plan a pod's volumes against the objects in `state`."""
     disk_pod = disk_parsing.parse_disk_object(manifest)
     assert isinstance(disk_pod, DiskPod)

@@ -7,7 +7,7 @@ from typing import Any
 from pipeline.records import Node
 from rules.framework.result_combination import Candidates
 from rules.hpa.fleet_capacity import Fleet, fleet_from_records
-from rules.hpa.model import Consumer, Group, Intents
+from rules.hpa.model import IntentGroup, Intents, PodConsumer
 from tests.support import scenarios
 
 G = 10**9
@@ -27,11 +27,11 @@ def fleet(**clusters: Sequence[Node]) -> Fleet:
 GROUP = "projects/p/composite-apps/a/v/deployment-intent-groups/g"
 
 
-def intents(*consumers: Consumer, any_of: Sequence[str] = (), all_of: Sequence[str] = ()) -> Intents:
+def intents(*consumers: PodConsumer, any_of: Sequence[str] = (), all_of: Sequence[str] = ()) -> Intents:
     """Build the intents of one group from its consumers."""
     named = tuple(any_of or all_of) or None
     apps = sorted({(GROUP, consumer.app) for consumer in consumers})
-    return Intents({GROUP: Group(GROUP, named, bool(all_of))}, tuple(apps), consumers)
+    return Intents({GROUP: IntentGroup(GROUP, named, bool(all_of))}, tuple(apps), consumers)
 
 
 def fits_by_brute_force(

@@ -6,7 +6,7 @@ from typing import Any
 import httpx
 
 from rules.hpa import model, validation
-from rules.hpa.model import Consumer
+from rules.hpa.model import PodConsumer
 
 GROUP = "/v2/projects/my-proj1/composite-apps/my-capp1/v1.0/deployment-intent-groups/my-dig1"
 
@@ -210,7 +210,7 @@ def consumer(
     container: str | None = "main",
     where: str = "projects/p/composite-apps/a/v/deployment-intent-groups/g/hpa-intents/i",
     **more: Any,
-) -> Consumer:
+) -> PodConsumer:
     """Build a validated consumer with requirements r0, r1, ... from their specs."""
     target = {"kind": kind, "name": object, **({"container-name": container} if container else {}), **more}
     requirements = [

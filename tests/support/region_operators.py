@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 from prometheus_client.parser import text_string_to_metric_families
 
 from jobs.runtime import logs
-from jobs.streams.regions.operator import Operator, OperatorOptions
+from jobs.streams.regions.operator import OperatorOptions, RegionOperator
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support.fake_pes import Behaviour, Simulator
 from tests.support.region_jobs import ADDRESS, JobFixture, wait_for
@@ -84,7 +84,7 @@ class ThreadOperator(OperatorClient):
             address=ADDRESS,
             lease_seconds=4.0,
         )
-        self.operator = Operator(client, options)
+        self.operator = RegionOperator(client, options)
         self.exit_result: bool | None = None
         self.error: Exception | None = None
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -166,7 +166,7 @@ def _serve(kubeconfig: Path, options: OperatorOptions, log: Path, level: int) ->
     signal.signal(signal.SIGUSR1, _dump_stacks)
     logs.configure(level)
     client = KubernetesClient(kubeconfig=kubeconfig, timeout=timedelta(seconds=min(4.0, options.lease_seconds / 4)))
-    Operator(client, options).run()
+    RegionOperator(client, options).run()
 
 
 class ForkedOperator(OperatorClient):

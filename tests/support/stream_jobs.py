@@ -14,7 +14,7 @@ from rules.hosts import label_keys
 from rules.hosts.job_parser import parse_job
 from rules.hosts.model import Conflict, Job, PeId
 from rules.hosts.node_bitsets import HostNode, JobNodes, StreamPod
-from rules.hosts.plan import Plan, Rejection, plan_job
+from rules.hosts.plan import PlacementRefusal, Plan, plan_job
 from rules.hosts.pod_manifests import build_manifest
 from rules.hosts.pod_rules import PodRules
 from tests.support import scenarios
@@ -43,7 +43,9 @@ def hosts(*names: str) -> list[HostNode]:
     return [host(name) for name in names]
 
 
-def try_plan(job: Job, nodes: Sequence[HostNode], pods: Sequence[StreamPod] = (), **more: Any) -> Plan | Rejection:
+def try_plan(
+    job: Job, nodes: Sequence[HostNode], pods: Sequence[StreamPod] = (), **more: Any
+) -> Plan | PlacementRefusal:
     """Return the job's plan or rejection."""
     cluster = JobNodes(nodes, pods, job.name, job.namespace)
     return plan_job(job, cluster, make_solver(timedelta(seconds=20)), **more)
@@ -61,7 +63,7 @@ def expect_conflicts(
 ) -> tuple[Conflict, ...]:
     """Return the job's conflicts, asserting that it is rejected."""
     result = try_plan(job, nodes, pods, **more)
-    assert isinstance(result, Rejection), result
+    assert isinstance(result, PlacementRefusal), result
     return result.conflicts
 
 

@@ -10,7 +10,7 @@ from featurestore.array_types import Floats
 from interference.windows.panel.exposure import Activity
 from interference.windows.panel.panel import Panel, build_panel
 from interference.windows.pooling.latency_evidence import COMPARISONS
-from interference.windows.types import RESOURCES, Neighbours, Part, WindowDesign
+from interference.windows.types import RESOURCES, Part, VictimNeighbours, WindowDesign
 
 WINDOW_S = 300
 Rows = list[dict[str, Any]]
@@ -46,9 +46,9 @@ def activity_of(panel: Panel) -> Activity:
     return Activity(panel, np.ones_like(panel.presence))
 
 
-def cpu_users(count: int, usage: float = 1.0) -> Neighbours:
+def cpu_users(count: int, usage: float = 1.0) -> VictimNeighbours:
     usable = np.tile([True, False, False], (count, 1))
-    return Neighbours(workload=np.arange(count), usable=usable, varies=usable, usage=usage * usable)
+    return VictimNeighbours(workload=np.arange(count), usable=usable, varies=usable, usage=usage * usable)
 
 
 def make_design(pods: int, response: Floats, exposure: Floats, **changes: Any) -> WindowDesign:

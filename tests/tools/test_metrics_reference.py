@@ -14,7 +14,7 @@ from colocation_advisor.server.metrics.exposition import MetricsExporter
 from featurestore.snapshot import empty_snapshot
 from jobs.runtime import status_files
 from jobs.runtime.request_counters import ServerCounters
-from jobs.runtime.status_files import Status
+from jobs.runtime.status_files import SupervisorStatus
 from tests.support.service import AT
 from tools.docgen import metrics as docgen_metrics
 
@@ -33,7 +33,7 @@ def test_the_page_in_docs_is_what_the_code_says(repository: Path) -> None:
 
 def test_every_family_of_a_page_is_documented(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "time", lambda: AT.timestamp())
-    status_files.write_status(Status(), tmp_path / status_files.STATUS_FILE)
+    status_files.write_status(SupervisorStatus(), tmp_path / status_files.STATUS_FILE)
     metrics = MetricsExporter(ServerCounters(), tmp_path, 10)
     metrics.update_snapshot(empty_snapshot(AT))
     page = {family.name: family.type for family in text_string_to_metric_families(metrics.render().decode())}

@@ -23,7 +23,7 @@ from jobs.history import collect as collection
 from jobs.history import importing, model_selection
 from jobs.streams import lifecycle, status
 from jobs.streams.regions import cli_client
-from rules.disks.plan import Plan
+from rules.disks.plan import DrivePlan
 from rules.recommend import Recommendation
 
 #: The syntax of a parameter and its meaning.
@@ -124,7 +124,7 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
     "streams status": {
         "": _field_names(status.JobStatus),
         "pes": _field_names(status.PeStatus),
-        "regions": _field_names(status.RegionStatus),
+        "regions": _field_names(status.RegionHealth),
     },
     "streams cancel": {"": lifecycle.Removal._fields},
     "streams reconcile": {"": lifecycle.ReconcileResult._fields},
@@ -137,7 +137,7 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
     },
     "hpa apply": {"": "The output is the updated manifest, or a list of manifests."},
     "disks plan": {
-        "": _field_names(Plan),
+        "": _field_names(DrivePlan),
         "replicas": "For a StatefulSet, these fields describe the first replica. `replicas` lists the plans of all "
         "replicas, each with its `pod` and with the `node` that later replicas assume it runs on.",
         "several pods": "For several pods, the output is a list of these objects.",

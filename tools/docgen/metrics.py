@@ -10,7 +10,7 @@ from colocation_advisor.server.metrics.alerts import AlertSeries
 from colocation_advisor.server.metrics.exposition import snapshot_families
 from featurestore.snapshot import TABLES, empty_snapshot
 from jobs.runtime.request_counters import ServerCounters
-from jobs.runtime.status_files import Status, WriterStatus
+from jobs.runtime.status_files import SupervisorStatus, WriterStatus
 from jobs.streams.regions import metrics
 
 _INTRODUCTION = """\
@@ -45,11 +45,11 @@ def families() -> Iterator[Metric]:
     yield from trials.trial_metrics(())
     yield from pipeline_health.source_metrics((), 0.0)
     yield from pipeline_health.gap_metrics(())
-    yield from pipeline_health.store_metrics(Status())
+    yield from pipeline_health.store_metrics(SupervisorStatus())
     yield from cluster.region_metrics(TABLES["regions"].empty_table())
     yield from pipeline_health.snapshot_load_metrics(pipeline_health.SnapshotLoadStatus(), 0.0)
     yield from pipeline_health.watch_metrics((), 0.0)
-    yield from pipeline_health.scheduler_metrics(Status())
+    yield from pipeline_health.scheduler_metrics(SupervisorStatus())
     yield from pipeline_health.replica_metrics(WriterStatus(), 0.0)
 
 

@@ -3,7 +3,7 @@
 import re
 
 from rules.regions.model import State
-from rules.regions.state_machine import TRANSITIONS, Transition
+from rules.regions.state_machine import TRANSITIONS, StateTransition
 
 _INTRODUCTION = """\
 # State transitions of a consistent region
@@ -51,7 +51,7 @@ def table_rows() -> list[str]:
     return lines
 
 
-def _event_name(row: Transition) -> str:
+def _event_name(row: StateTransition) -> str:
     """Return the display name of a transition's event: its class name, or lower-case words for some events."""
     name = row.event.__name__
     if name.startswith(("Became", "Operator")):

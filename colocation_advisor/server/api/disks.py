@@ -23,7 +23,7 @@ from jobs.disks.scheduler_extender import (
 from jobs.runtime.litestar_setup import parse_object
 from jobs.runtime.request_counters import OnFeatureRejection
 from pipeline.errors import BadInput
-from rules.disks.plan import Plan
+from rules.disks.plan import DrivePlan
 
 #: The ``cause`` label of the rejection metric, by plan status.
 _REFUSAL_CAUSES: Final = {"REJECTED": "rejected", "REQUEUE": "waits"}
@@ -42,7 +42,7 @@ class DiskPlanRequest(msgspec.Struct, forbid_unknown_fields=True):
 
 
 @dataclass(frozen=True, kw_only=True)
-class ReplicaDiskPlan(Plan):
+class ReplicaDiskPlan(DrivePlan):
     """The plan of one replica. Later replicas assume that it runs on `node`."""
 
     pod: str
@@ -50,7 +50,7 @@ class ReplicaDiskPlan(Plan):
 
 
 @dataclass(frozen=True)
-class DiskPlan(Plan):
+class DiskPlan(DrivePlan):
     """The capacity for each volume of a pod, by node. For a StatefulSet, `replicas` has the plans of all pods."""
 
     replicas: tuple[ReplicaDiskPlan, ...] = ()
@@ -72,7 +72,7 @@ def create_router(
     """
     plan_for_scheduler = reserving_planner or planner.plan
 
-    def count_refusal(plan: Plan) -> Plan:
+    def count_refusal(plan: DrivePlan) -> DrivePlan:
         if plan.status != "RESERVED":
             on_rejection("disks", _REFUSAL_CAUSES[plan.status])
         return plan

@@ -11,7 +11,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 
 from featurestore.store.gaps import GapSummary
-from jobs.runtime.status_files import SourceHealth, Status, WatchStatus, WriterStatus
+from jobs.runtime.status_files import SourceHealth, SupervisorStatus, WatchStatus, WriterStatus
 
 _SOURCE_LABELS = ("cluster", "source")
 #: Reasons for which the newest model may not be the active one.
@@ -75,7 +75,7 @@ def gap_metrics(gaps: Iterable[GapSummary]) -> Iterator[Metric]:
     yield seconds
 
 
-def store_metrics(status: Status) -> Iterator[Metric]:
+def store_metrics(status: SupervisorStatus) -> Iterator[Metric]:
     """Yield the free disk space, the damaged files that were recovered from, and those that need a restore."""
     kept = GaugeMetricFamily(
         "colocation_store_damaged_files", "Damaged files that were moved aside and not deleted yet", labels=("kind",)
@@ -97,7 +97,7 @@ def store_metrics(status: Status) -> Iterator[Metric]:
 _JOB_LABELS = ("task",)
 
 
-def scheduler_metrics(status: Status) -> Iterator[Metric]:
+def scheduler_metrics(status: SupervisorStatus) -> Iterator[Metric]:
     """Yield metrics about scheduled job runs, worker restarts and the writing of decisions to the store."""
     runs = CounterMetricFamily("colocation_job_runs", "Job runs by outcome", labels=("task", "outcome"))
     missed = CounterMetricFamily(

@@ -4,7 +4,7 @@ from colocation_advisor.report.markup import element
 from colocation_advisor.report.trial_wording import describe_halt
 from colocation_advisor.server.api.sources import SYSTEMS, Source
 from colocation_advisor.server.ui.context import Content, Context
-from colocation_advisor.server.ui.listing import MISSING, Cell, Listing, count_cell, render_listings, time_cell
+from colocation_advisor.server.ui.listing import MISSING, Cell, TitledTable, count_cell, render_listings, time_cell
 from colocation_advisor.server.ui.parts import note, tiles
 from jobs.trial.lifecycle import format_reset_command
 from pipeline.errors import ColocationError
@@ -56,7 +56,7 @@ def render_health(context: Context) -> Content:
         "#Rejected",
         "#Failed runs",
     )
-    yield from render_listings(context, Listing("Data sources", headers, rows, "Nothing has been collected yet."))
+    yield from render_listings(context, TitledTable("Data sources", headers, rows, "Nothing has been collected yet."))
     yield note("This page shows the last run of each source. colocate doctor tests the sources now.")
     yield note(f"Snapshot {report.snapshot}, model {report.models.get(context.cluster, 'none')}.")
 

@@ -15,7 +15,7 @@ from colocation_advisor.server.ui.context import Context
 from colocation_advisor.server.ui.listing import (
     SHORT_PAGE,
     Cell,
-    Listing,
+    TitledTable,
     join_cells,
     node_cell,
     time_cell,
@@ -42,7 +42,7 @@ def render_story(context: Context, incident: Incident) -> Element:
     )
 
 
-def list_incidents(context: Context, title: str, incidents: Iterable[Incident]) -> Listing:
+def list_incidents(context: Context, title: str, incidents: Iterable[Incident]) -> TitledTable:
     """Return a table with a row for each group of repeats, the latest first."""
     rows = []
     for group in group_repeats(incidents):
@@ -51,16 +51,16 @@ def list_incidents(context: Context, title: str, incidents: Iterable[Incident]) 
         when = Cell(text, last.timestamp(), ("problem", {"name": group[0].id}))
         rows.append([when, *_describe_group(context, group)])
     rows.sort(key=lambda row: row[0].value or 0.0, reverse=True)
-    return Listing(title, _HEADERS, rows, page_size=SHORT_PAGE)
+    return TitledTable(title, _HEADERS, rows, page_size=SHORT_PAGE)
 
 
-def list_occurrences(context: Context, incidents: Iterable[Incident]) -> Listing:
+def list_occurrences(context: Context, incidents: Iterable[Incident]) -> TitledTable:
     """Return a table with a row for each incident, the latest first."""
     rows = []
     for incident in sorted(incidents, key=lambda each: each.start, reverse=True):
         start = time_cell(incident.start)._replace(link=("problem", {"name": incident.id}))
         rows.append([start, time_cell(incident.last_seen), *_describe_group(context, [incident])])
-    return Listing("Occurrences", ("From", "To", *_HEADERS[1:]), rows, page_size=SHORT_PAGE)
+    return TitledTable("Occurrences", ("From", "To", *_HEADERS[1:]), rows, page_size=SHORT_PAGE)
 
 
 def _describe_group(context: Context, group: Sequence[Incident]) -> list[Cell]:

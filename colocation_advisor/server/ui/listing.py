@@ -51,7 +51,7 @@ MISSING: Final = Cell("-")
 
 
 @dataclass(frozen=True)
-class Listing:
+class TitledTable:
     """A table with its title. Headers that start with "#" are numeric, and `empty` is shown if there are no rows."""
 
     title: str
@@ -110,21 +110,21 @@ def render_filters(context: Context) -> Element:
     return form
 
 
-def render_listings(context: Context, *listings: Listing) -> Content:
+def render_listings(context: Context, *listings: TitledTable) -> Content:
     """Render the filters, and each table that has rows or a text for their absence."""
     if any(listing.rows for listing in listings):
         yield render_filters(context)
     yield from render_details(context, *listings)
 
 
-def render_details(context: Context, *listings: Listing) -> Content:
+def render_details(context: Context, *listings: TitledTable) -> Content:
     """Like `render_listings`, without the search field, for a page about one object."""
     for listing in listings:
         if listing.rows or listing.empty:
             yield render_listing(context, listing)
 
 
-def render_listing(context: Context, listing: Listing) -> Element:
+def render_listing(context: Context, listing: TitledTable) -> Element:
     """Render the rows that the URL selects, without the columns that are empty in the whole listing."""
     section = element("section", "", element("h2", "", listing.title))
     rows = [row for row in listing.rows if _matches(row, context.query)]
@@ -186,7 +186,7 @@ def split_numbers(text: str) -> list[str]:
     return [f"{len(part):09d}{part}" if part.isdigit() else part for part in re.split(r"(\d+)", text)]
 
 
-def _make_sortable(context: Context, listing: Listing, header: Element, order: str) -> None:
+def _make_sortable(context: Context, listing: TitledTable, header: Element, order: str) -> None:
     name = header.text or ""
     descends_next = f"#{name}" in listing.headers
     if order.removeprefix("-") == name:
@@ -196,7 +196,7 @@ def _make_sortable(context: Context, listing: Listing, header: Element, order: s
     header.append(_link_state(context, listing, name, f"-{name}" if descends_next else name, 0))
 
 
-def _link_state(context: Context, listing: Listing, text: str, order: str, offset: int) -> Element:
+def _link_state(context: Context, listing: TitledTable, text: str, order: str, offset: int) -> Element:
     parameters = {**context.query, "table": listing.title, "sort": order, "offset": offset}
     identifier = f"{listing.title} {text}".replace(" ", "-")
     return element("a", "in-place", text, href=context.url(context.page, **parameters), id=identifier)

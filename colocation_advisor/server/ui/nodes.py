@@ -16,7 +16,7 @@ from colocation_advisor.server.ui.incidents import list_incidents
 from colocation_advisor.server.ui.listing import (
     MISSING,
     Cell,
-    Listing,
+    TitledTable,
     count_cell,
     node_cell,
     render_details,
@@ -62,7 +62,7 @@ def render_nodes(context: Context) -> Content:
     if nodes and all(node["cpu_used_cores"] is None for node in nodes.values()):
         yield note("No node usage was collected in the last hour. On the Health page, check the source named usage.")
     yield note(_CURRENT_HELP)
-    yield render_listing(context, Listing("Victims and load", _HEADERS, rows, "No node has been collected yet."))
+    yield render_listing(context, TitledTable("Victims and load", _HEADERS, rows, "No node has been collected yet."))
 
 
 def render_node(context: Context) -> Content:
@@ -95,7 +95,7 @@ def render_node(context: Context) -> Content:
         context,
         list_findings(context, "Who suffers here (figures for all nodes)", [*pairs, *causes]),
         list_incidents(context, "What happened on this node", incidents),
-        Listing("Running here", ("Workload", "#Pods"), rows),
+        TitledTable("Running here", ("Workload", "#Pods"), rows),
     )
 
 
@@ -118,7 +118,7 @@ def _render_usage(
             if amounts[-1].text != format_usage(0, resource):
                 rows.append([workload_cell(context, workload), *amounts])
         headers = ("Workload", "#Peak of a pod", "#Request at that time", "#Excess")
-        listing = Listing(
+        listing = TitledTable(
             f"{label} above the request", headers, rows, "No pod is known to have exceeded its request.", _EXCESS_ROWS
         )
         tables.append(render_listing(context, listing))

@@ -22,7 +22,7 @@ from colocation_advisor.report.wording import describe_blind_spots
 from colocation_advisor.server.ui.charts import render_incident, render_trend
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.incidents import list_incidents
-from colocation_advisor.server.ui.listing import PAGE_SIZE, SHORT_PAGE, Cell, Listing, count_cell, render_listings
+from colocation_advisor.server.ui.listing import PAGE_SIZE, SHORT_PAGE, Cell, TitledTable, count_cell, render_listings
 from colocation_advisor.server.ui.parts import (
     note,
     panel,
@@ -120,8 +120,8 @@ def _render_tables(context: Context, cards: Sequence[ProblemCard]) -> Content:
     incidents = [each for each in context.incidents if each.id not in linked and each.diagnosis is not Cause.REMOVAL]
     yield from render_listings(
         context,
-        Listing("All problems", ("Problem", "Severity", "State"), problems, page_size=SHORT_PAGE),
-        Listing("Other steps of the plan", ("#Step", "Action"), steps),
+        TitledTable("All problems", ("Problem", "Severity", "State"), problems, page_size=SHORT_PAGE),
+        TitledTable("Other steps of the plan", ("#Step", "Action"), steps),
         list_incidents(context, "Other incidents", incidents),
     )
 

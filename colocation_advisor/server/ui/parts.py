@@ -18,7 +18,7 @@ from colocation_advisor.server.ui.listing import (
     PAGE_SIZE,
     SHORT_PAGE,
     Cell,
-    Listing,
+    TitledTable,
     time_cell,
     workload_cell,
 )
@@ -147,7 +147,7 @@ def render_node_map(context: Context, limit: int, search: str = "") -> Element:
     return section
 
 
-def list_findings(context: Context, title: str, findings: Sequence[Finding]) -> Listing:
+def list_findings(context: Context, title: str, findings: Sequence[Finding]) -> TitledTable:
     """List findings with their states. The harm links to its charts on the problem's page."""
     rows = []
     for position, finding in enumerate(findings):
@@ -160,7 +160,7 @@ def list_findings(context: Context, title: str, findings: Sequence[Finding]) -> 
         rows.append([workload_cell(context, finding.victim), cause, harm, *_describe_state(context, finding)])
     source = "Culprit" if all(finding.subject.aggressor for finding in findings) else "Culprit or cause"
     headers = ("Victim", source, "Harm", "#Total delay", "#Last seen", "Severity", "State")
-    return Listing(title, headers, rows, page_size=SHORT_PAGE)
+    return TitledTable(title, headers, rows, page_size=SHORT_PAGE)
 
 
 def _describe_state(context: Context, finding: Finding) -> list[Cell]:

@@ -19,7 +19,7 @@ from colocation_advisor.server.api.recommendations import MAX_WORKLOADS
 from colocation_advisor.server.ui.context import Content, Context, Row
 from colocation_advisor.server.ui.listing import (
     Cell,
-    Listing,
+    TitledTable,
     node_cell,
     render_filters,
     render_listing,
@@ -72,7 +72,7 @@ def render_placement(context: Context) -> Content:
     yield element("section", "", element("h2", "", "Trials"), _render_trials(context))
 
 
-def list_decisions(context: Context, page_size: int, **filters: str) -> Listing:
+def list_decisions(context: Context, page_size: int, **filters: str) -> TitledTable:
     """List the newest admission decisions that match the filters."""
     rows = [
         [
@@ -91,7 +91,7 @@ def list_decisions(context: Context, page_size: int, **filters: str) -> Listing:
     empty = "No decision of the webhook was found in this range."
     if context.backend.settings.replica.writer:
         empty += " This server is a replica, and forgets older decisions. Open this page on the writer to see them."
-    return Listing("Latest decisions", headers, rows, empty, page_size)
+    return TitledTable("Latest decisions", headers, rows, empty, page_size)
 
 
 def render_decision(context: Context) -> Content:

@@ -13,7 +13,7 @@ from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import (
     MISSING,
     Cell,
-    Listing,
+    TitledTable,
     count_cell,
     node_cell,
     render_listings,
@@ -58,7 +58,7 @@ def _join(names: Iterable[object]) -> Cell:
     return Cell(join_names(list(map(str, names)), _MAX_NAMES) or "-")
 
 
-def _list_intents(context: Context, control: ControlStore) -> Listing:
+def _list_intents(context: Context, control: ControlStore) -> TitledTable:
     intents = load_intents(control)
     fleet = fleet_from_snapshot(context.snapshot, [])
     rows = []
@@ -80,10 +80,10 @@ def _list_intents(context: Context, control: ControlStore) -> Listing:
                 ]
             )
     headers = ("Application", "Workload", "#Replicas", "Requires", "Prefers", "Clusters that fit")
-    return Listing("Hardware intents", headers, rows, "No hardware intent has been posted to /v2/projects.")
+    return TitledTable("Hardware intents", headers, rows, "No hardware intent has been posted to /v2/projects.")
 
 
-def _list_stream_jobs(context: Context, control: ControlStore) -> Listing:
+def _list_stream_jobs(context: Context, control: ControlStore) -> TitledTable:
     """List the PEs whose constraints were posted, and those that run, such as the PEs of submitted jobs."""
     constraints = {}
     for (namespace, job), rules in load_host_rules(control, context.cluster).items():
@@ -98,7 +98,7 @@ def _list_stream_jobs(context: Context, control: ControlStore) -> Listing:
             [Cell(f"{namespace}/{job}", namespace=namespace), Cell(pe), Cell(rule), node_cell(nodes.get(key))]
         )
     empty = "No stream job is running, and none has been posted to /v1/host-constraints."
-    return Listing("Stream jobs", ("Job", "Processing element", "Host constraints", "Runs on"), rows, empty)
+    return TitledTable("Stream jobs", ("Job", "Processing element", "Host constraints", "Runs on"), rows, empty)
 
 
 def _locate_pes(context: Context) -> dict[tuple[str, str, str], str]:
@@ -112,7 +112,7 @@ def _locate_pes(context: Context) -> dict[tuple[str, str, str], str]:
     return nodes
 
 
-def _list_regions(context: Context) -> Listing:
+def _list_regions(context: Context) -> TitledTable:
     snapshot = with_latest_regions(context.snapshot, context.backend.directory)
     latest = replace(context, selection=replace(context.selection, snapshot=snapshot))
     rows = [
@@ -140,7 +140,7 @@ def _list_regions(context: Context) -> Listing:
         "#Reset (ms)",
         "#Reset attempts",
     )
-    return Listing("Consistent regions", headers, rows, "No ConsistentRegion has been collected.")
+    return TitledTable("Consistent regions", headers, rows, "No ConsistentRegion has been collected.")
 
 
 def _describe_health(drive: Drive) -> Cell:
@@ -149,7 +149,7 @@ def _describe_health(drive: Drive) -> Cell:
     return Cell(drive.health.lower(), tone="good" if drive.health == "GOOD" else "fair")
 
 
-def _list_drives(context: Context) -> Listing:
+def _list_drives(context: Context) -> TitledTable:
     inventory = inventory_from_snapshot(context.snapshot, context.cluster)
     rows = []
     for drive in inventory.objects.drives:
@@ -168,4 +168,4 @@ def _list_drives(context: Context) -> Listing:
             ]
         )
     headers = ("Drive", "Node", "Device", "Health", "#Size", "#Used", "#Free", "Pods")
-    return Listing("Disks", headers, rows, "No drive of the csi-baremetal storage driver has been collected.")
+    return TitledTable("Disks", headers, rows, "No drive of the csi-baremetal storage driver has been collected.")

@@ -26,7 +26,7 @@ from colocation_advisor.server.ui.listing import (
     MISSING,
     SHORT_PAGE,
     Cell,
-    Listing,
+    TitledTable,
     node_cell,
     render_details,
     render_listings,
@@ -119,7 +119,7 @@ def render_workloads(context: Context) -> Content:
     if profiles and not has_classes:
         yield from link_served_cluster(context, "No workload here has a class yet. See also the cluster ")
     empty = "No workload has this class." if profiles else "Profiles appear after the first training."
-    yield from render_listings(context, Listing("Profiles", headers, rows, empty))
+    yield from render_listings(context, TitledTable("Profiles", headers, rows, empty))
 
 
 def _render_classes(context: Context, profiles: Sequence[Row]) -> Content:
@@ -281,7 +281,7 @@ def _render_profile(
     yield tiles({label: value for label, value in figures.items() if value != "-"})
 
 
-def _list_other_neighbours(context: Context, victim: str) -> Listing:
+def _list_other_neighbours(context: Context, victim: str) -> TitledTable:
     pairs = context.rows("pairs", victim=victim, node_type="")
     accused = {finding.aggressor for finding in context.findings.findings if finding.victim == victim}
     pairs = [pair for pair in pairs if pair["aggressor"] not in accused]
@@ -290,15 +290,15 @@ def _list_other_neighbours(context: Context, victim: str) -> Listing:
     for pair in sorted(pairs, key=lambda pair: _VERDICT_ORDER.index(pair["verdict"])):
         verdict = Cell(pair["verdict"], link=("pair", {"victim": victim, "aggressor": pair["aggressor"]}))
         rows.append([workload_cell(context, pair["aggressor"]), verdict, Cell(Reason(pair["reason"]).explanation)])
-    return Listing("Other neighbours", ("Neighbour", "Verdict", "Why"), rows, page_size=SHORT_PAGE)
+    return TitledTable("Other neighbours", ("Neighbour", "Verdict", "Why"), rows, page_size=SHORT_PAGE)
 
 
-def _list_pods(pods: Sequence[Row]) -> Listing:
+def _list_pods(pods: Sequence[Row]) -> TitledTable:
     rows = [
         [Cell(pod["pod"]), node_cell(pod["node"]), _cores_cell(pod["cpu_request_cores"]), time_cell(pod["started"])]
         for pod in pods
     ]
-    return Listing("Pods", ("Pod", "Node", "#CPU request", "#Started"), rows, page_size=SHORT_PAGE)
+    return TitledTable("Pods", ("Pod", "Node", "#CPU request", "#Started"), rows, page_size=SHORT_PAGE)
 
 
 def _format_total(lost_s: float) -> str:

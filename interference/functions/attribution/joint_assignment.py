@@ -33,7 +33,7 @@ from featurestore.array_types import Floats, Ids, Ints, Mask
 from featurestore.schemas import ASSIGNMENT_BLOCK_US, ASSIGNMENT_WARM_UP_US
 from interference.functions.attribution import joint_assignment_jit
 from interference.functions.attribution.joint_assignment_jit import FIXED_ORDER, RANDOM, ROUNDING_S, RULES, Replay
-from interference.functions.attribution.pod_busy_time import BusyTime, Pods, estimate_busy_time
+from interference.functions.attribution.pod_busy_time import BusyTime, ServingPods, estimate_busy_time
 
 N_DRAWS = 32
 #: With more candidate pods per activation, a replay says too little to justify its run time.
@@ -69,7 +69,7 @@ _PARTNERS = 6
 _HERDING = 1.0
 
 
-class Requests(NamedTuple):
+class OrderedRuns(NamedTuple):
     """Activations of one function in order of start time, in microseconds.
 
     Attributes:
@@ -125,7 +125,7 @@ def estimate_clock_offset(cold_starts: Ints, pod_starts: Ints) -> int:
     return int(differences[votes.argmax() + votes.max() // 2])
 
 
-def draw_assignments(requests: Requests, pods: Pods, span: tuple[int, int], step_us: int, seed: int) -> Ids:
+def draw_assignments(requests: OrderedRuns, pods: ServingPods, span: tuple[int, int], step_us: int, seed: int) -> Ids:
     """Draw equally likely assignments of activations to pods, as indices into `pods`, shape (n, N_DRAWS).
 
     `requests` holds the activations that started within `span`, the result of `block_range`. Each must have at least
@@ -153,7 +153,7 @@ def draw_assignments(requests: Requests, pods: Pods, span: tuple[int, int], step
     return draws
 
 
-def _prepare_replay(requests: Requests, pods: Pods, busy: BusyTime, span_start: int) -> Replay:
+def _prepare_replay(requests: OrderedRuns, pods: ServingPods, busy: BusyTime, span_start: int) -> Replay:
     """Convert times to seconds since the first interval, and index the activations and their candidates."""
     origin = busy.edges[0]
     step_us = busy.edges[1] - busy.edges[0]
@@ -276,7 +276,7 @@ def _draw_random_choices(replay: Replay, pod_of: Ids, n_draws: int, rng: np.rand
     return draws
 
 
-def _draw_by_busy_time(requests: Requests, busy: BusyTime, rng: np.random.Generator) -> Ids:
+def _draw_by_busy_time(requests: OrderedRuns, busy: BusyTime, rng: np.random.Generator) -> Ids:
     """Draw each activation's pod on its own, in proportion to the share of the time for which the pods were busy."""
     is_measured = np.isfinite(busy.seconds)
     typical = np.nansum(busy.seconds) / max(busy.alive[is_measured].sum(), 1e-3)

@@ -52,7 +52,7 @@ from featurestore.schemas import (
 )
 from interference.functions.attribution import joint_assignment
 from interference.functions.attribution.matching_jit import Matches, PodLifetimes, match_group
-from interference.functions.attribution.pod_busy_time import Pods
+from interference.functions.attribution.pod_busy_time import ServingPods
 from interference.functions.attribution.pod_usage_samples import PodSamples, build_pod_samples
 
 #: Default interval between usage samples.
@@ -327,8 +327,8 @@ class _JointAssigner:
         if not wanted.any():
             return rows[:0], np.zeros((0, joint_assignment.N_DRAWS), np.int32)
         draws = joint_assignment.draw_assignments(
-            joint_assignment.Requests(start, end, cold, candidates, bool(self._concurrent[rows].any())),
-            Pods(since, until, pods, self._pods.cpu),
+            joint_assignment.OrderedRuns(start, end, cold, candidates, bool(self._concurrent[rows].any())),
+            ServingPods(since, until, pods, self._pods.cpu),
             span,
             self._step_us,
             seed=zlib.crc32(f"{self._pods.functions[function]} {block}".encode()),

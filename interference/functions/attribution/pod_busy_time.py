@@ -28,7 +28,7 @@ _MIN_GAIN = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class Pods:
+class ServingPods:
     """The pods of one function: when each began and ceased to serve it, and its row in `cpu`, shape (n_pods,)."""
 
     since: Ints
@@ -53,7 +53,7 @@ class BusyTime(NamedTuple):
     variance: Floats
 
 
-def estimate_busy_time(start: Ints, end: Ints, pods: Pods, span: tuple[int, int], step_us: int) -> BusyTime:
+def estimate_busy_time(start: Ints, end: Ints, pods: ServingPods, span: tuple[int, int], step_us: int) -> BusyTime:
     """Estimate each pod's busy time in each sampling interval.
 
     Args:
@@ -87,7 +87,7 @@ def estimate_busy_time(start: Ints, end: Ints, pods: Pods, span: tuple[int, int]
     return BusyTime(edges, alive, best.seconds, best.variance)
 
 
-def _measure_cpu_time(pods: Pods, edges: Ints, lifetime: Ints, span: tuple[int, int]) -> Floats:
+def _measure_cpu_time(pods: ServingPods, edges: Ints, lifetime: Ints, span: tuple[int, int]) -> Floats:
     """Return the CPU seconds by interval and pod, NaN if unknown. `lifetime` is `edges` within each pod's life."""
     alive = np.diff(lifetime, axis=0) / 1e6
     cpu_time = np.full(alive.shape, np.nan)

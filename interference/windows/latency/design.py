@@ -11,14 +11,14 @@ from interference.windows.latency.shared_slowness import SharedSlowness
 from interference.windows.panel.covariates import build_own_covariates, choose_block_length
 from interference.windows.panel.exposure import Activity
 from interference.windows.panel.neighbour_choice import choose_neighbours
-from interference.windows.panel.overlaps import Overlaps, summarize_overlaps
+from interference.windows.panel.overlaps import WindowOverlaps, summarize_overlaps
 from interference.windows.panel.panel import HEAVY_USAGE, Panel
 from interference.windows.panel.signals import SignalRows, read_slow_requests
 from interference.windows.types import (
     RESOURCES,
     USAGE_ERROR,
-    Neighbours,
     Part,
+    VictimNeighbours,
     WindowDesign,
     WindowOptions,
 )
@@ -44,7 +44,7 @@ def build_design(
     crowding: Floats,
     options: WindowOptions,
     shared: SharedSlowness | None = None,
-) -> tuple[WindowDesign, Overlaps]:
+) -> tuple[WindowDesign, WindowOverlaps]:
     """Build one victim's regression input, and describe its overlaps with other workloads.
 
     Args:
@@ -70,7 +70,7 @@ def build_design(
     workload = nearby.workload[chosen]
     usable = activity.is_used[workload]
     varies = usable & _find_varying(exposure, design.pod, overlaps.windows[chosen])
-    neighbours = Neighbours(workload=workload, usable=usable, varies=varies, usage=usage[chosen])
+    neighbours = VictimNeighbours(workload=workload, usable=usable, varies=varies, usage=usage[chosen])
     remove_base_load(exposure, design)
 
     covariates = dict(design.covariates)
@@ -115,7 +115,9 @@ def build_own_design(panel: Panel, activity: Activity, signal: SignalRows, crowd
         node=node,
         node_classes=tuple(codes[node] for codes in panel.node_classes),
         windows_per_block=choose_block_length(panel),
-        neighbours=Neighbours(workload=nobody, usable=no_flags, varies=no_flags, usage=panel.busy_usage[nobody]),
+        neighbours=VictimNeighbours(
+            workload=nobody, usable=no_flags, varies=no_flags, usage=panel.busy_usage[nobody]
+        ),
         exposure=np.zeros((len(rows), 0), np.float32),
         covariates=covariates,
         peers=no_series,
@@ -137,7 +139,7 @@ def _list_responses(panel: Panel, signal: SignalRows, shared: SharedSlowness | N
     return signals
 
 
-def _weigh_neighbours(overlaps: Overlaps, usage: Floats) -> Floats:
+def _weigh_neighbours(overlaps: WindowOverlaps, usage: Floats) -> Floats:
     """Return how much each neighbour used next to the victim."""
     heaviest_usage = np.fmax.reduce(usage, axis=1)
     weight: Floats = np.nan_to_num(heaviest_usage, nan=1.0).clip(max=np.exp(2))
@@ -161,7 +163,7 @@ def _find_varying(exposure: Singles, pod: Ints, shared_windows: Ints) -> Mask:
 
 
 def _build_placebos(
-    activity: Activity, victim: int, window: Ints, overlaps: Overlaps, chosen: Ints
+    activity: Activity, victim: int, window: Ints, overlaps: WindowOverlaps, chosen: Ints
 ) -> tuple[Floats, Ints, Floats]:
     """Return the cluster-wide activity of other workloads, the workload of each column, and its prior deviation."""
     windows = np.unique(window)

@@ -18,7 +18,7 @@ from featurestore.numeric.linalg import Cholesky
 from featurestore.records.verdicts import THRESHOLDS
 from interference.functions.pairs.mixture import GRID
 from interference.windows.latency.prior import CLASS_MASSES, MIN_EFFECT, largest_slowdown
-from interference.windows.types import RESOURCES, Likelihood, MarginalLikelihoods, Neighbours
+from interference.windows.types import RESOURCES, Likelihood, MarginalLikelihoods, VictimNeighbours
 
 #: The largest number of updates of the sites.
 _ITERATIONS = 8
@@ -121,7 +121,7 @@ def spread_prior(prior: Floats) -> Floats:
     return masses
 
 
-def limit_prior(prior: Floats, neighbours: Neighbours) -> Floats:
+def limit_prior(prior: Floats, neighbours: VictimNeighbours) -> Floats:
     """Like `spread_prior`, without the slowdowns that a neighbour's usage is too small to cause."""
     is_possible = largest_slowdown(neighbours.usage)[:, None, None] >= GRID
     return spread_prior(prior) * is_possible

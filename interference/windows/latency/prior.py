@@ -19,7 +19,7 @@ from scipy import sparse
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.schemas import WINDOW_MIN_EFFECT
 from interference.functions.pairs.mixture import CELL_WIDTH, GRID
-from interference.windows.types import RESOURCES, Neighbours
+from interference.windows.types import RESOURCES, VictimNeighbours
 
 #: The smallest slowdown that counts as interference.
 MIN_EFFECT = WINDOW_MIN_EFFECT
@@ -66,7 +66,7 @@ _MAX_SLOWDOWN = 8.0
 
 
 def largest_slowdown(usage: Floats) -> Floats:
-    """Return the largest slowdown that each neighbour can cause, given `Neighbours.usage`.
+    """Return the largest slowdown that each neighbour can cause, given `VictimNeighbours.usage`.
 
     A heavy user can saturate a queue, whose wait has no bound.
     """
@@ -74,13 +74,13 @@ def largest_slowdown(usage: Floats) -> Floats:
     return np.where(heaviest_usage < 1, _MAX_SLOWDOWN * heaviest_usage**2, np.inf)
 
 
-def default_prior(neighbours: Neighbours) -> Floats:
+def default_prior(neighbours: VictimNeighbours) -> Floats:
     """Return the probability of each resource and size class before any data is seen, shape (A, 3, n_classes)."""
     propensity = _DEFAULT_USAGE_EFFECT * _log_usage(neighbours)
     return _class_probabilities(propensity, np.zeros(len(_SCORES)), neighbours.usable)
 
 
-def sizing_prior(neighbours: Neighbours, resource: Ints, is_likely: Mask) -> Floats:
+def sizing_prior(neighbours: VictimNeighbours, resource: Ints, is_likely: Mask) -> Floats:
     """Like `default_prior`, but the likely aggressors act through `resource`, and their sizes are hardly shrunk."""
     prior = default_prior(neighbours)
     widths = np.sqrt(np.diff(np.minimum(_UPPER_ENDS, 5.0), prepend=0))
@@ -89,7 +89,7 @@ def sizing_prior(neighbours: Neighbours, resource: Ints, is_likely: Mask) -> Flo
     return prior
 
 
-def fit_prior(victim: Ints, neighbours: Neighbours, likelihood: Floats) -> Floats:
+def fit_prior(victim: Ints, neighbours: VictimNeighbours, likelihood: Floats) -> Floats:
     """Learn from all A pairs of a cluster which victims are sensitive and which aggressors are harmful.
 
     Each pair's prior is fitted without that pair, by cross-fitting, so that its evidence is not counted twice.
@@ -147,7 +147,7 @@ def fit_prior(victim: Ints, neighbours: Neighbours, likelihood: Floats) -> Float
     return prior
 
 
-def _log_usage(neighbours: Neighbours) -> Floats:
+def _log_usage(neighbours: VictimNeighbours) -> Floats:
     usage = neighbours.usage.clip(np.exp(-5), np.exp(2))
     return np.asarray(np.nan_to_num(np.log(usage)))
 

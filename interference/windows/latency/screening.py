@@ -21,7 +21,7 @@ from interference.windows.latency.posterior import QUIET, SYSTEMATIC_ERROR, limi
 from interference.windows.latency.prior import default_prior
 from interference.windows.least_squares import averaging
 from interference.windows.panel.neighbour_choice import LAGS
-from interference.windows.types import MarginalLikelihoods, Neighbours, WindowDesign
+from interference.windows.types import MarginalLikelihoods, VictimNeighbours, WindowDesign
 
 #: A placebo is kept if it rises with the latency by this many standard errors.
 _MIN_PLACEBO_Z = 2.5
@@ -103,7 +103,7 @@ def _measure_z_score(evidence: MarginalLikelihoods) -> Floats:
     return np.asarray((evidence.shift / np.sqrt(evidence.information)).max(axis=1))
 
 
-def _is_candidate(evidence: MarginalLikelihoods, neighbours: Neighbours) -> Mask:
+def _is_candidate(evidence: MarginalLikelihoods, neighbours: VictimNeighbours) -> Mask:
     is_candidate = _measure_z_score(evidence) > 1
     if is_candidate.any():
         some = neighbours.select(is_candidate)

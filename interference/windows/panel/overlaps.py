@@ -11,12 +11,12 @@ from interference.windows.panel.panel import Panel
 from interference.windows.panel.signals import SignalRows
 from interference.windows.types import BUSY_ACTIVITY, RESOURCES
 
-#: See `Overlaps.has_contrast`.
+#: See `WindowOverlaps.has_contrast`.
 _MANY_NODES = 4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Overlaps:
+class WindowOverlaps:
     """The overlap of one victim with each of the N workloads with which it shared a node. Shapes are (N,).
 
     Attributes:
@@ -49,7 +49,7 @@ class Overlaps:
     last_window: Ints
 
 
-def summarize_overlaps(panel: Panel, activity: Activity, signal: SignalRows, nearby: NodeExposure) -> Overlaps:
+def summarize_overlaps(panel: Panel, activity: Activity, signal: SignalRows, nearby: NodeExposure) -> WindowOverlaps:
     """Sum the entries of `nearby`, which has one for each neighbour and each row next to it, in that order."""
     pods = nearby.pods
     row = pods.indices
@@ -89,7 +89,7 @@ def summarize_overlaps(panel: Panel, activity: Activity, signal: SignalRows, nea
     nodes_with = has_met.sum(axis=1)
     nodes_without = len(victim_nodes) - nodes_with
     has_contrast = np.minimum(nodes_with, nodes_without) >= _MANY_NODES
-    return Overlaps(
+    return WindowOverlaps(
         workload=nearby.workload,
         windows=windows,
         minutes=minutes,

@@ -15,7 +15,7 @@ from interference.windows.latency.posterior import SlowdownPosterior, spread_pri
 from interference.windows.latency.prior import MIN_EFFECT, default_prior, fit_prior, largest_slowdown, sizing_prior
 from interference.windows.pooling.evidence import RELATIVE_ERROR, build_interval
 from interference.windows.pooling.latency_evidence import read_resources
-from interference.windows.types import RESOURCES, Neighbours, WindowOptions
+from interference.windows.types import RESOURCES, VictimNeighbours, WindowOptions
 
 #: The columns that hold a slowdown and its interval.
 SIZES = ["slowdown", "low", "high"]
@@ -52,7 +52,7 @@ def estimate_pairs(evidence: pd.DataFrame, window_s: float, options: WindowOptio
     usable = read_resources(evidence, "usable") > 0
     varies = read_resources(evidence, "varies") > 0
     usage = read_resources(evidence, "usage")
-    neighbours = Neighbours(workload=aggressor, usable=usable, varies=varies, usage=usage)
+    neighbours = VictimNeighbours(workload=aggressor, usable=usable, varies=varies, usage=usage)
     is_steady = pd.Series(~varies.any(axis=1), evidence.index)
 
     def summarize(comparison: str, prior: Floats) -> pd.DataFrame:

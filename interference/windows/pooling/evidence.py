@@ -18,7 +18,7 @@ from featurestore.records.verdicts import Signal
 from featurestore.schemas import WINDOW_MIN_EFFECT
 from interference.windows.cluster_fit import ClusterFit
 from interference.windows.least_squares import divide, penalize_coincidence
-from interference.windows.panel.overlaps import Overlaps
+from interference.windows.panel.overlaps import WindowOverlaps
 from interference.windows.types import WindowOptions
 
 #: The columns that identify a row of the evidence table.
@@ -61,7 +61,7 @@ class PairGroups:
         return divide(self.sum(weight * values), self.sum(weight))
 
 
-def describe_overlaps(cluster: ClusterFit, victim: int, overlaps: Overlaps, signal: Signal) -> dict[str, Any]:
+def describe_overlaps(cluster: ClusterFit, victim: int, overlaps: WindowOverlaps, signal: Signal) -> dict[str, Any]:
     """Return the columns that need no fit."""
     panel = cluster.panel
     count = len(overlaps.workload)

@@ -15,7 +15,7 @@ from featurestore.records.verdicts import Signal
 from featurestore.schemas import NODE_CAUSES, PARTLY_ASSESSED
 from interference.windows.cluster_fit import ClusterFit
 from interference.windows.other_loss import measure_other_loss
-from interference.windows.panel.overlaps import Overlaps
+from interference.windows.panel.overlaps import WindowOverlaps
 from interference.windows.panel.signals import read_pressure
 from interference.windows.pooling.latency_evidence import describe_latency
 from interference.windows.pooling.waiting_evidence import describe_waiting
@@ -87,7 +87,7 @@ def _assess(cluster: ClusterFit, code: int) -> tuple[str, str]:
     return "", "no_latency_signal"
 
 
-def _check_neighbours(overlaps: Overlaps, is_partial: bool) -> str:
+def _check_neighbours(overlaps: WindowOverlaps, is_partial: bool) -> str:
     if is_partial:
         return PARTLY_ASSESSED
     return "" if len(overlaps.workload) else "no_neighbours"

@@ -23,7 +23,7 @@ from interference.windows.least_squares import MIN_NOISE_SD, penalize_coincidenc
 from interference.windows.panel.covariates import choose_block_length
 from interference.windows.panel.exposure import Activity, NodeExposure
 from interference.windows.panel.neighbour_choice import choose_neighbours
-from interference.windows.panel.overlaps import Overlaps, summarize_overlaps
+from interference.windows.panel.overlaps import WindowOverlaps, summarize_overlaps
 from interference.windows.panel.panel import Panel
 from interference.windows.panel.quiet_times import index_rows
 from interference.windows.panel.signals import SignalRows
@@ -82,7 +82,7 @@ class WaitFit:
     """
 
     rows: Ints
-    overlaps: Overlaps
+    overlaps: WindowOverlaps
     effects: Mapping[Signal, WaitEffects]
     hourly_s: Mapping[str, Floats]
     is_partial: bool

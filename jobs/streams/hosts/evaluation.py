@@ -6,7 +6,7 @@ from datetime import timedelta
 from typing import Any, Final
 
 from jobs.streams.hosts.cp_sat_solver import make_solver
-from jobs.streams.hosts.inputs import ClusterState
+from jobs.streams.hosts.inputs import HostState
 from rules.framework.advice import Json
 from rules.hosts.model import Conflict, Job, PeId
 from rules.hosts.node_bitsets import JobNodes
@@ -43,7 +43,7 @@ class JobEvaluation:
         """The pod manifest of each PE."""
         return dict(zip((pe.id for pe in self.job.pes), self.pods, strict=True))
 
-    def pending_actions(self, state: ClusterState) -> list[NodeAction]:
+    def pending_actions(self, state: HostState) -> list[NodeAction]:
         """Return the label and taint updates that the job's pools need and that the nodes do not have yet."""
         if self.plan is None or not self.plan.pools:
             return []
@@ -51,7 +51,7 @@ class JobEvaluation:
         return [action for action in self.actions if action.would_change(nodes[action.name])]
 
 
-def evaluate_job(job: Job, state: ClusterState, limit: timedelta) -> JobEvaluation:
+def evaluate_job(job: Job, state: HostState, limit: timedelta) -> JobEvaluation:
     """Choose nodes for a stream job and build its pod manifests, without changing the cluster.
 
     `limit` bounds the time spent searching for a placement.
@@ -63,7 +63,7 @@ def evaluate_job(job: Job, state: ClusterState, limit: timedelta) -> JobEvaluati
     return JobEvaluation(job, result, pods, tuple(node_actions(result, (host.node for host in state.nodes))))
 
 
-def stranded_pes(evaluation: JobEvaluation, pods: Mapping[PeId, Mapping[str, Any]], state: ClusterState) -> set[PeId]:
+def stranded_pes(evaluation: JobEvaluation, pods: Mapping[PeId, Mapping[str, Any]], state: HostState) -> set[PeId]:
     """Return the PEs whose existing pods must be replaced so that the whole job can run.
 
     A pod is stranded if its node is gone or not Ready. While a pod of the job waits for a node, so are the unbound

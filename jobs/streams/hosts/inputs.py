@@ -24,7 +24,7 @@ _log = structlog.get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class ClusterState:
+class HostState:
     """A cluster's nodes and stream job pods. `raw` holds the nodes' API objects by name."""
 
     nodes: tuple[HostNode, ...]
@@ -32,13 +32,13 @@ class ClusterState:
     raw: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
 
-def read_cluster_state(file: Path) -> ClusterState:
+def read_cluster_state(file: Path) -> HostState:
     """Read nodes and pods from a file of Kubernetes objects or lists."""
     return parse_cluster_state(iter_objects(read_documents(file)), str(file))
 
 
-def parse_cluster_state(manifests: Iterable[Mapping[str, Any]], source: str) -> ClusterState:
-    """Convert Node and Pod manifests to the `ClusterState` in which stream jobs are placed.
+def parse_cluster_state(manifests: Iterable[Mapping[str, Any]], source: str) -> HostState:
+    """Convert Node and Pod manifests to the `HostState` in which stream jobs are placed.
 
     Raises `BadInput`, prefixed with `source`, for a malformed manifest.
     """
@@ -60,10 +60,10 @@ def parse_cluster_state(manifests: Iterable[Mapping[str, Any]], source: str) -> 
     counts = Counter(host.node.name for host in nodes)
     if duplicate := next((name for name, count in counts.items() if count > 1), None):
         raise BadInput(f"{source}: node {duplicate} is listed twice")
-    return ClusterState(tuple(nodes), tuple(pods))
+    return HostState(tuple(nodes), tuple(pods))
 
 
-def fetch_cluster_state(client: KubernetesClient, namespace: str) -> ClusterState:
+def fetch_cluster_state(client: KubernetesClient, namespace: str) -> HostState:
     """List the nodes and stream job pods on the API server, for a job in `namespace`.
 
     Malformed objects are skipped. Only the nodes that an administrator has offered can join a pool with a size.
@@ -87,7 +87,7 @@ def fetch_cluster_state(client: KubernetesClient, namespace: str) -> ClusterStat
             _log.warning("skipped a malformed pod", error=str(error))
     jobs = {other: _list_job_names(client, other) for other in {pod.namespace for pod in pods} - {namespace}}
     genuine = (pod for pod in pods if pod.namespace == namespace or pod.job in jobs[pod.namespace])
-    return ClusterState(tuple(nodes), tuple(genuine), raw)
+    return HostState(tuple(nodes), tuple(genuine), raw)
 
 
 def _list_job_names(client: KubernetesClient, namespace: str) -> set[str]:

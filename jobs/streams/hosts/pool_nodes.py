@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from jobs.streams.api_objects import owned_metadata, put_object, write_object
-from jobs.streams.hosts.inputs import ClusterState
+from jobs.streams.hosts.inputs import HostState
 from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import SourceError, TemporaryError
@@ -21,14 +21,14 @@ def _owner_key(job: str) -> str:
     return f"{label_keys.LABEL_PREFIX}namespace.{job}"
 
 
-def node_owners(state: ClusterState, job: str) -> dict[str, str]:
+def node_owners(state: HostState, job: str) -> dict[str, str]:
     """Return, for each node in a pool of a job of this name, the namespace of that job."""
     annotations = {name: node["metadata"].get("annotations") or {} for name, node in state.raw.items()}
     return {name: values[_owner_key(job)] for name, values in annotations.items() if _owner_key(job) in values}
 
 
 def change_nodes(
-    client: KubernetesClient, actions: Iterable[NodeAction], state: ClusterState, job: str, namespace: str
+    client: KubernetesClient, actions: Iterable[NodeAction], state: HostState, job: str, namespace: str
 ) -> None:
     """Apply a job's label and taint changes.
 

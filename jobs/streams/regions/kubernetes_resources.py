@@ -109,7 +109,7 @@ class OperatorResource(NamedTuple):
     generation: str = ""
 
 
-class Conflict(SourceError):
+class VersionConflict(SourceError):
     """A write failed because the resource version is out of date."""
 
 
@@ -196,7 +196,7 @@ class JobResources:
             return _decode_object(self._api.send("PUT", path, msgspec.json.encode(body)), path)
         except PermanentError as error:
             if error.reason == "status_409":
-                raise Conflict(error.source, error.reason, str(error)) from None
+                raise VersionConflict(error.source, error.reason, str(error)) from None
             raise
 
 

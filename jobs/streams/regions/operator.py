@@ -17,10 +17,10 @@ from jobs.streams.regions import kubernetes_resources
 from jobs.streams.regions.api import create_metrics_app, create_rest_app
 from jobs.streams.regions.health_watch import HealthWatch
 from jobs.streams.regions.kubernetes_resources import (
-    Conflict,
     JobResources,
     OperatorResource,
     RegionResource,
+    VersionConflict,
     parse_region_resource,
 )
 from jobs.streams.regions.metrics import OperatorMetrics
@@ -102,7 +102,7 @@ class OperatorOptions:
 
 
 @dataclass(slots=True)
-class Operator:
+class RegionOperator:
     """The operator process that coordinates a stream job's checkpoints while it holds the job's Kubernetes Lease."""
 
     client: KubernetesClient
@@ -159,7 +159,7 @@ class Operator:
             try:
                 job_resources.mark_started(operator_resource)
                 return operator_resource
-            except Conflict:
+            except VersionConflict:
                 continue
             except TemporaryError as error:
                 self._back_off(error, 0)

@@ -7,7 +7,7 @@ from typing import Protocol
 
 import structlog
 
-from jobs.streams.regions.kubernetes_resources import Conflict, RegionResource
+from jobs.streams.regions.kubernetes_resources import RegionResource, VersionConflict
 from pipeline.errors import BadInput, SourceError
 from rules.regions.events import Event, TransitionResult
 from rules.regions.model import Region, RegionSpec, RegionStatus, restart_region
@@ -132,7 +132,7 @@ class RegionStatusWriter:
                 entry.version = self._resources.write_status(
                     entry.name, entry.version, outcome.region.spec, outcome.region.status
                 )
-            except Conflict as conflict:
+            except VersionConflict as conflict:
                 result = self._resolve_conflict(entry, outcome, conflict)
                 if result is None:
                     continue

@@ -20,7 +20,7 @@ from pipeline.collectors.windows.counters import (
     read_concurrently,
     to_datetime,
 )
-from pipeline.collectors.windows.operations import MixAdjuster, Target, TimedWorkload
+from pipeline.collectors.windows.operations import MixAdjuster, PodScrape, TimedWorkload
 from pipeline.collectors.windows.pod_history import MARGIN_S, PROCESS_LABELS, PodHistory
 from pipeline.collectors.windows.provenance import ORIGIN_LABELS
 from pipeline.collectors.windows.survey import (
@@ -186,7 +186,7 @@ class LatencyReader:
         workloads = {}
         for name, scrapes in chosen.items():
             signal = scrapes[0].signal
-            targets = [Target(each.keys, each.columns, each.unit_s) for each in scrapes if each.signal is signal]
+            targets = [PodScrape(each.keys, each.columns, each.unit_s) for each in scrapes if each.signal is signal]
             stored_mix = self.sources[name].request_mix
             workloads[name] = TimedWorkload(signal, self._list_group_labels(signal), targets, stored_mix)
         adjuster = MixAdjuster(self._source, self._grid, self._options.match, len(self._running), self.notes)

@@ -54,7 +54,7 @@ _BUDGET_NOTE: Final = (
 )
 
 
-class Target(NamedTuple):
+class PodScrape(NamedTuple):
     """One scrape of a pod: the labels of its summed series, its columns of windows, and the metric's unit."""
 
     keys: Sequence[LabelKey]
@@ -73,14 +73,14 @@ class TimedWorkload:
 
     Attributes:
         signal: The metric.
-        group_labels: The labels of `Target.keys`.
+        group_labels: The labels of `PodScrape.keys`.
         targets: The scrapes.
         stored_mix: The `RequestMix` as JSON, or None if the workload is new.
     """
 
     signal: LatencySignal
     group_labels: tuple[str, ...]
-    targets: Sequence[Target]
+    targets: Sequence[PodScrape]
     stored_mix: str | None
 
     @property

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from diagnosis.findings.pair_plots import Activations, build_activation_plot, build_plot
+from diagnosis.findings.pair_plots import PlottedRuns, build_activation_plot, build_plot
 
 WEEK = np.arange(7 * 1440) * 60.0
 
@@ -40,8 +40,8 @@ def test_activations_count_as_together_only_if_they_overlap_on_one_node() -> Non
     """The victim runs every second on node 0. The aggressor runs there from 12 s to 24 s, and always on node 1."""
     start = np.arange(36.0)
     latency = np.where((start >= 12) & (start < 24), 0.5, 0.25)
-    victim = Activations(start, start + latency, np.zeros(36, np.int64), latency)
-    aggressor = Activations(np.array([12.0, 0.0]), np.array([24.0, 36.0]), np.array([0, 1]), np.array([12.0, 36.0]))
+    victim = PlottedRuns(start, start + latency, np.zeros(36, np.int64), latency)
+    aggressor = PlottedRuns(np.array([12.0, 0.0]), np.array([24.0, 36.0]), np.array([0, 1]), np.array([12.0, 36.0]))
     plot = build_activation_plot(victim, aggressor)
     assert plot is not None
     series = plot.timeline
@@ -60,7 +60,7 @@ def test_levels_are_quartiles_and_start_from_the_latency_without_the_job() -> No
 
 def test_two_activations_and_an_aggressor_are_needed() -> None:
     start = np.array([11.5, 13.5])
-    two = Activations(start, start + 1, np.zeros(2, np.int64), np.ones(2))
-    none = Activations(*(column[:0] for column in two))
+    two = PlottedRuns(start, start + 1, np.zeros(2, np.int64), np.ones(2))
+    none = PlottedRuns(*(column[:0] for column in two))
     assert build_activation_plot(two, two).timeline.times == [0, 12]
     assert build_activation_plot(two, none) is build_activation_plot(none, two) is None

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from diagnosis.findings.pair_plots import PairPlot, Series
+from diagnosis.findings.pair_plots import PairPlot, TimelinePoints
 from diagnosis.problems.published import encode_plan, read_incidents, read_plan
 from diagnosis.team_access.namespaces import Namespace, restrict_snapshot
 from featurestore.records.finding_parts import (
@@ -79,7 +79,7 @@ def view_victim(scale: int, namespace: str) -> dict[str, list]:
     action = Action(
         kind=ActionKind.SEPARATE, title="", reason="", victims=[VICTIM], findings=[1], gain_s_per_day=scale
     )
-    plot = PairPlot("latency", "cpu", [], Series([0], [2 * scale], [scale], [1], 60))
+    plot = PairPlot("latency", "cpu", [], TimelinePoints([0], [2 * scale], [scale], [1], 60))
     restricted = restrict(
         Findings(findings=[finding], other_causes=[slow_node, own_node], plan=[action]),
         namespace,

@@ -9,18 +9,18 @@ import pytest
 from msgspec import structs
 
 from featurestore.records.trials import Trial
-from interference.trial.verdict import Measurements, Samples, build_result
+from interference.trial.verdict import Samples, TrialMeasurements, build_result
 
 TRIAL = Trial(id="t", cluster="c", holdout_share=0.2, started=datetime(2026, 3, 2, tzinfo=UTC))
 NOW = TRIAL.started + timedelta(days=1)
 
 
-def measure(n_samples: int, ratio: float, one_in: int = 5) -> Measurements:
+def measure(n_samples: int, ratio: float, one_in: int = 5) -> TrialMeasurements:
     """Advised latency is `ratio` times the held-out latency, with alternating noise of 0.1 in both arms."""
     index = np.arange(n_samples)
     advised, share = index % one_in > 0, np.full(n_samples, 1 / one_in)
     scores = Samples(log(ratio) * advised + 0.1 * (-1) ** (index // one_in), advised, share)
-    return Measurements(
+    return TrialMeasurements(
         scores=scores,
         p95_scores=replace(scores, values=np.full(n_samples, np.nan)),
         measured_at=TRIAL.started.timestamp() + 60.0 * index,
@@ -49,7 +49,7 @@ def test_reports_the_relative_reduction_of_latency(ratio: float, verdict: str) -
         (measure(200, 0.5, one_in=50), "Too few held-out pods for a first estimate: 4 of 5"),
     ],
 )
-def test_gives_no_verdict_on_too_few_pods(measurements: Measurements, reason: str) -> None:
+def test_gives_no_verdict_on_too_few_pods(measurements: TrialMeasurements, reason: str) -> None:
     result = build_result(TRIAL, measurements, NOW)
 
     assert (result.verdict, result.gain, result.history) == ("none", None, ())

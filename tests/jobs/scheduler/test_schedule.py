@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from jobs.runtime import status_files
-from jobs.runtime.status_files import Status
+from jobs.runtime.status_files import SupervisorStatus
 from jobs.scheduler import processes, schedule
 from jobs.scheduler.processes import ExitStatus
 from jobs.scheduler.schedule import ScheduledJob, Scheduler, job_names
@@ -52,7 +52,7 @@ def _job(name: str, *arguments: str, every: float = 60, limit: float = 30, after
     )
 
 
-def _status(path: Path) -> Status:
+def _status(path: Path) -> SupervisorStatus:
     current = status_files.read_status(path)
     assert current is not None
     return current

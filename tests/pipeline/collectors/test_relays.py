@@ -22,7 +22,7 @@ from pipeline.collectors.windows.collector import CollectedWindows, collect_wind
 from pipeline.collectors.windows.counters import Grid
 from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.survey import CPU, QueryOptions, survey_server
-from pipeline.collectors.workloads import ClusterObjects, Service
+from pipeline.collectors.workloads import ClusterObjects, ServiceTargets
 from pipeline.objects.workloads import Workload
 from pipeline.workload_names import WorkloadName
 from tests.support.openmetrics import MetricHistory, linear_counter
@@ -46,7 +46,7 @@ def _list_services(*names: str) -> ClusterObjects:
     services = {}
     for namespace, name in (each.split("/") for each in names):
         workloads = frozenset([Workload(namespace, "StatefulSet", name)])
-        services[namespace, name] = Service(workloads, ports=frozenset(["80", "http-web"]))
+        services[namespace, name] = ServiceTargets(workloads, ports=frozenset(["80", "http-web"]))
     return ClusterObjects(services=services)
 
 

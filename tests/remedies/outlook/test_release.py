@@ -7,7 +7,7 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from colocation_advisor.manifest_evaluation import KnownCluster, recommend_release
+from colocation_advisor.manifest_evaluation import ReleaseTarget, recommend_release
 from colocation_advisor.report.markdown import render_markdown_outline
 from colocation_advisor.report.release import outline_release
 from featurestore.snapshot import TABLES, empty_snapshot
@@ -61,7 +61,7 @@ def check(release, running=(), *, peaks=(), forbidden="", **document):
     tables = {"peaks": rows, "plans": [{"cluster": "c", "document": json.dumps(document)}]}
     snapshot = refresh_snapshot(empty_snapshot(NOW), "c", state)
     history = {name: pa.Table.from_pylist(rows, TABLES[name]) for name, rows in tables.items()}
-    cluster = KnownCluster("c", replace(snapshot, tables={**snapshot.tables, **history}), state)
+    cluster = ReleaseTarget("c", replace(snapshot, tables={**snapshot.tables, **history}), state)
     parsed = parse_release((Path("release.yaml"), each) for each in release)
     results = recommend_release(parsed, cluster, None, namespace=None, mode="prefer", at=NOW, warn=pytest.fail)
     return [recommendation.outlook for _, recommendation in results]

@@ -10,12 +10,12 @@ from hypothesis import strategies as st
 from pipeline.disk_records import (
     Capacity,
     CapacityRequest,
-    Claim,
     DiskPod,
     Reservation,
     ReservedRequest,
     StorageClass,
     Volume,
+    VolumeClaim,
 )
 from rules.disks import filters
 from rules.disks.annotations import ANTI_LABELS, ANTI_TYPES, DEDICATED, TOLERATIONS, TYPES, parse_affinities
@@ -69,7 +69,7 @@ def scenario(drives, volume_specs, pod_annotations, where=None):
     pod_annotations = dict(pod_annotations) | (
         {ANTI_LABELS: "app=other, app=fast"} if ANTI_TYPES in pod_annotations else {}
     )
-    claims = tuple(Claim(f"c{i}", "default", kind, size) for i, (kind, size) in enumerate(volume_specs))
+    claims = tuple(VolumeClaim(f"c{i}", "default", kind, size) for i, (kind, size) in enumerate(volume_specs))
     pod = DiskPod("web-0", "default", {"app": "web"}, pod_annotations, claims=tuple(claim.name for claim in claims))
     capacity_records, volumes, bound, reservations = [], [], [], []
     for i, (kind, size, taint, user) in enumerate(drives):
@@ -79,7 +79,7 @@ def scenario(drives, volume_specs, pod_annotations, where=None):
         if isinstance(user, DiskPod) or user == "unknown":
             volumes.append(Volume(f"v{i}", "default", where[i], f"d{i}"))
             if user != "unknown":
-                bound.append(Claim(f"{user.claims[0]}-{i}", "default", kind, 1, "Bound", f"v{i}"))
+                bound.append(VolumeClaim(f"{user.claims[0]}-{i}", "default", kind, 1, "Bound", f"v{i}"))
         if user == "in flight":
             booked = ReservedRequest(CapacityRequest("x", kind, 4 * MIB), (f"ac-{i}",))
             reservations.append(Reservation(f"default-fast-{i}", "default", "RESERVED", requests=(booked,)))

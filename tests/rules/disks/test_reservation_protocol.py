@@ -8,7 +8,7 @@ from pipeline.disk_records import CapacityRequest, Reservation
 from rules.disks import automatic_taints
 from rules.disks.annotations import parse_affinities
 from rules.disks.automatic_taints import TaintChange, dedication_patch, taint_change_patch, taint_changes
-from rules.disks.plan import Plan
+from rules.disks.plan import DrivePlan
 from rules.disks.reservations import ExtenderStep, decided_spec, encode_affinity_rules, next_step, requested_spec
 from rules.disks.taints import TAINT, encode_taint
 from tests.support.disks import ANNOTATIONS, capacity, inventory_from_objects, pod, pod_with_volume, reservation
@@ -54,7 +54,7 @@ def test_affinity_rules_match_the_proposal(csi_baremetal):
     spec = requested_spec("default", requests, sample["NodeRequests"]["Requested"], affinities)
     assert spec["Status"] == "REQUESTED" and spec["AffinityRules"] == sample["AffinityRules"]
     node, ac = sample["NodeRequests"]["Reserved"][0], sample["ReservationRequests"][0]["Reservations"][0]
-    plan = Plan("RESERVED", plan={"w1": {"www-1-web-0": ac, "www-2-web-0": ac}})
+    plan = DrivePlan("RESERVED", plan={"w1": {"www-1-web-0": ac, "www-2-web-0": ac}})
     assert decided_spec(spec, plan, {"w1": node}) == sample
 
 
@@ -72,7 +72,7 @@ def test_bound_claim_reserves_nothing():
     """Claim b has been bound in the meantime, so the plan covers only a."""
     requests = [{"CapacityRequest": {"Name": name}} for name in "ab"]
     spec = {"NodeRequests": {"Requested": ["u1"]}, "ReservationRequests": [*requests, {}]}
-    reserved = decided_spec(spec, Plan("RESERVED", plan={"w1": {"a": "ac-1"}}), NODE_IDS)
+    reserved = decided_spec(spec, DrivePlan("RESERVED", plan={"w1": {"a": "ac-1"}}), NODE_IDS)
     assert reserved["Status"] == "RESERVED"
     assert [request.get("Reservations") for request in reserved["ReservationRequests"]] == [["ac-1"], None, None]
 
@@ -80,11 +80,11 @@ def test_bound_claim_reserves_nothing():
 def test_decided_spec_for_each_plan_status():
     request = {"Name": "a", "StorageClass": "HDD", "Size": 1}
     spec = {"NodeRequests": {"Requested": ["u2", "u1"]}, "ReservationRequests": [{"CapacityRequest": request}]}
-    rejected = decided_spec(spec, Plan("REJECTED"), NODE_IDS)
+    rejected = decided_spec(spec, DrivePlan("REJECTED"), NODE_IDS)
     assert rejected["Status"] == "REJECTED" and rejected["NodeRequests"] == {"Requested": ["u2", "u1"]}
     assert rejected["ReservationRequests"] == [{"CapacityRequest": request}]
-    assert decided_spec(spec, Plan("REQUEUE"), NODE_IDS) is None
-    both = Plan("RESERVED", plan={"w1": {"a": "ac-1"}, "w2": {"a": "ac-2"}})
+    assert decided_spec(spec, DrivePlan("REQUEUE"), NODE_IDS) is None
+    both = DrivePlan("RESERVED", plan={"w1": {"a": "ac-1"}, "w2": {"a": "ac-2"}})
     reserved = decided_spec(spec, both, NODE_IDS)
     assert reserved["NodeRequests"]["Reserved"] == ["u2", "u1"], "in request order"
     assert reserved["ReservationRequests"][0]["Reservations"] == ["ac-2", "ac-1"]

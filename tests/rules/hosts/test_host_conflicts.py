@@ -3,7 +3,7 @@
 import pytest
 
 from pipeline.errors import BadInput
-from pipeline.records import PodSelection, Requirement, Taint
+from pipeline.records import PodSelection, SelectorRequirement, Taint
 from rules.hosts.job_parser import parse_job
 from rules.hosts.node_bitsets import StreamPod
 from tests.support.stream_jobs import expect_conflicts, expect_plan, host, hosts, job, manifests, try_plan
@@ -187,7 +187,7 @@ def test_timeout_is_reported_as_undecided():
 
     from jobs.streams.hosts.cp_sat_solver import make_solver
     from rules.hosts.node_bitsets import JobNodes
-    from rules.hosts.plan import Rejection, plan_job
+    from rules.hosts.plan import PlacementRefusal, plan_job
 
     ring = [f'hostExlocation("t{at}"), hostExlocation("t{(at + 1) % 5}")' for at in range(5)]
     stream_job = job(*ring)
@@ -197,7 +197,7 @@ def test_timeout_is_reported_as_undecided():
         JobNodes(hosts("n1", "n2"), (), "ex", "default"),
         make_solver(timedelta(seconds=1), lambda: next(clock)),
     )
-    assert isinstance(result, Rejection)
+    assert isinstance(result, PlacementRefusal)
     [conflict] = result.conflicts
     assert (conflict.conflict, conflict.pes) == ("undecided", (0, 1, 2, 3, 4))
 
@@ -289,7 +289,7 @@ def test_tokens_of_other_jobs_count_in_scope_token_only():
 def test_anti_affinity_of_other_jobs_excludes_nodes():
     """An anti-affinity term with token scope matches the pods of any job."""
     key = "streams.ibm.com/hostexlocation.B76ADE163D874CC5BC0F408D70CFC165667EEC5F"
-    term = PodSelection((Requirement(key, "In", ("apart",)),), "kubernetes.io/hostname", ("default",))
+    term = PodSelection((SelectorRequirement(key, "In", ("apart",)),), "kubernetes.io/hostname", ("default",))
     other = StreamPod("other", "default", "n1", {"streams.ibm.com/job": "other"}, (term,))
     plan = expect_plan(job("host(P)", 'hostExlocation("apart")', hostPools={"P": ["n1"]}), hosts("n1", "n2"), [other])
     assert plan.rules[1].freedom[2] == 1, "n2 alone"

@@ -11,7 +11,7 @@ from rules.framework.advice import Advice
 from rules.framework.result_combination import Candidates
 from rules.hpa.cluster_placement import PlacementResult, place_applications
 from rules.hpa.fleet_capacity import Fleet, fleet_from_records
-from rules.hpa.model import Consumer
+from rules.hpa.model import PodConsumer
 from tests.support.fleets import G, fleet, intents, node
 from tests.support.intents import allocatable, consumer, label
 
@@ -183,7 +183,7 @@ def test_node_without_pod_slots_is_rejected() -> None:
     assert (reason.clusters, reason.message) == (("A",), "its nodes have no free slots for 3 more pods")
 
 
-def _apps(*cpus: float) -> list[Consumer]:
+def _apps(*cpus: float) -> list[PodConsumer]:
     return [
         consumer(allocatable("cpu", cpu), app=f"app{number}", object=f"web{number}")
         for number, cpu in enumerate(cpus)

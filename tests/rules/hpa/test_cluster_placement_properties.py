@@ -13,7 +13,7 @@ from pipeline.records import Node
 from rules.hpa.bin_packing import NO, UNDECIDED, YES, PackItem, pack
 from rules.hpa.cluster_placement import PlacementResult, place_applications
 from rules.hpa.fleet_capacity import fleet_from_records
-from rules.hpa.model import Consumer
+from rules.hpa.model import PodConsumer
 from rules.hpa.requirement_merging import merge_requirements
 from rules.hpa.resource_quantities import Contradiction
 from tests.support.fleets import fits_by_brute_force, fleet, intents, node, parse_candidates
@@ -50,7 +50,7 @@ def _clusters(drawn: Sequence[Sequence[Mapping[str, Any]]]) -> dict[str, list[No
     return {f"c{number}": _nodes(nodes) for number, nodes in enumerate(drawn)}
 
 
-def _consumers(drawn: Sequence[tuple[int, tuple[list[dict[str, Any]], int]]]) -> list[Consumer]:
+def _consumers(drawn: Sequence[tuple[int, tuple[list[dict[str, Any]], int]]]) -> list[PodConsumer]:
     return [
         consumer(*specs, app=f"app{app}", name=f"c{number}", object=f"web{number}", replicas=replicas)
         for number, (app, (specs, replicas)) in enumerate(drawn)
@@ -123,7 +123,7 @@ def test_result_does_not_depend_on_input_order(drawn: Any, apps: Any, rng: rando
     assert sorted(map(str, result.unsatisfied)) == sorted(map(str, expected.unsatisfied))
 
 
-def _brute(nodes: Sequence[Node], consumers: Sequence[Consumer], with_optional: bool = False) -> bool:
+def _brute(nodes: Sequence[Node], consumers: Sequence[PodConsumer], with_optional: bool = False) -> bool:
     """Return whether the consumers' requirements fit on the nodes, by trying every assignment."""
     free = [{"cpu": int(n.allocatable["cpu"] * 1000), "nvidia.com/gpu": int(n.allocatable.get("nvidia.com/gpu", 0))}
             for n in nodes]  # fmt: skip

@@ -2,7 +2,7 @@
 
 from rules.hpa.cluster_placement import place_applications
 from rules.hpa.fleet_capacity import fleet_from_records
-from rules.hpa.model import Group, Intents
+from rules.hpa.model import IntentGroup, Intents
 from tests.support import scenarios
 from tests.support.intents import allocatable, consumer
 
@@ -12,7 +12,7 @@ GROUP = "projects/p/composite-apps/a/v/deployment-intent-groups/g"
 def test_competition_for_one_gpu_names_the_consumer_and_the_requirement():
     cpu, gpu = allocatable("cpu", 1, mandatory=True), allocatable("nvidia.com/gpu", 1, mandatory=True)
     consumers = tuple(consumer(cpu, gpu, app=app, name=f"{app}-model", object=app) for app in "ab")
-    intents = Intents({GROUP: Group(GROUP)}, ((GROUP, "a"), (GROUP, "b")), consumers)
+    intents = Intents({GROUP: IntentGroup(GROUP)}, ((GROUP, "a"), (GROUP, "b")), consumers)
     fleet = fleet_from_records({"edge": ([scenarios.node("n", **{"nvidia.com/gpu": 1})], [])})
     reasons = place_applications(intents, fleet).unsatisfied
     assert [(item.app, item.consumer, item.requirement) for item in reasons] == [

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from pipeline.records import POD_TEMPLATE_PATHS
 from rules.hpa import manifest_mutation, resource_quantities
 from rules.hpa.manifest_mutation import mutate_manifests
-from rules.hpa.model import Consumer
-from rules.hpa.requirement_merging import ConsumerRequirement, Workload
+from rules.hpa.model import PodConsumer
+from rules.hpa.requirement_merging import ConsumerRequirement, MergedWorkload
 from rules.hpa.resource_quantities import Contradiction
 from tests.support.intents import allocatable, consumer, label
 
@@ -45,15 +45,15 @@ def pod_of(document: dict[str, Any]) -> dict[str, Any]:
     return dict(current)
 
 
-def grant_all(load: Workload) -> tuple[ConsumerRequirement, ...]:
+def grant_all(load: MergedWorkload) -> tuple[ConsumerRequirement, ...]:
     return load.optional
 
 
-def grant_none(load: Workload) -> tuple[ConsumerRequirement, ...]:
+def grant_none(load: MergedWorkload) -> tuple[ConsumerRequirement, ...]:
     return ()
 
 
-def applied(document: dict[str, Any], *consumers: Consumer, chosen: Any = grant_none) -> dict[str, Any]:
+def applied(document: dict[str, Any], *consumers: PodConsumer, chosen: Any = grant_none) -> dict[str, Any]:
     """Apply the consumers to one manifest and return its pod spec."""
     [changed] = mutate_manifests([document], consumers, "A", chosen).manifests
     return pod_of(changed)
@@ -208,7 +208,9 @@ INITIAL = {"initContainers": [{"name": "setup", "image": "x"}]}
         ),
     ],
 )
-def test_case_19_a_conflict_changes_nothing_at_all(document: dict[str, Any], owner: Consumer, expected: str) -> None:
+def test_case_19_a_conflict_changes_nothing_at_all(
+    document: dict[str, Any], owner: PodConsumer, expected: str
+) -> None:
     other = manifest("Job", "batch")
     documents = [other, document]
     before = copy.deepcopy(documents)

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pipeline.records import Pod, PodSelection, Requirement
+from pipeline.records import Pod, PodSelection, SelectorRequirement
 from rules.recommend import recommend
 from rules.view import pod_groups
 from rules.view.policy_settings import Policy
@@ -44,7 +44,7 @@ PODS = [
 PODS[3] = msgspec.structs.replace(
     PODS[3],
     anti_affinity=(
-        PodSelection((Requirement("openwhisk/action", "In", ("batch",)),), "kubernetes.io/hostname", ("ow",)),
+        PodSelection((SelectorRequirement("openwhisk/action", "In", ("batch",)),), "kubernetes.io/hostname", ("ow",)),
     ),
 )
 NEAR_HELLO = {"labelSelector": {"matchLabels": {"openwhisk/action": "hello"}}, "topologyKey": "zone"}
@@ -168,7 +168,7 @@ def test_compaction_preserves_the_running_pods(monkeypatch: pytest.MonkeyPatch, 
 
 def test_namespace_labels_are_updated():
     """The pod on n3 has anti-affinity to namespaces with tier=gold. Namespace ow gains and loses that label."""
-    golden = PodSelection((), "kubernetes.io/hostname", (), (Requirement("tier", "In", ("gold",)),))
+    golden = PodSelection((), "kubernetes.io/hostname", (), (SelectorRequirement("tier", "In", ("gold",)),))
     scenario = Scenario(
         NODES,
         pods=[msgspec.structs.replace(PODS[3], node="n3", anti_affinity=(golden,))],

@@ -95,7 +95,7 @@ def test_newer_supervisor_status_overrides_snapshot(tmp_path: Path) -> None:
     later = AT.timestamp() + 60
     health = status_files.SourceHealth("c1", "nodes", later, later, "ok", "", 0, None, 8, 2)
     status_files.write_status(
-        status_files.Status(written=later, health=[health]), tmp_path / status_files.STATUS_FILE
+        status_files.SupervisorStatus(written=later, health=[health]), tmp_path / status_files.STATUS_FILE
     )
     with serve_app(FakeBackend(SNAPSHOT, tmp_path).app()) as url:
         nodes, usage = httpx.get(f"{url}/v1/sources").json()["items"]

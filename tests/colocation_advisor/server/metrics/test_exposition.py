@@ -14,7 +14,7 @@ from colocation_advisor.server.metrics.exposition import MetricsExporter, render
 from colocation_advisor.server.metrics.pipeline_health import source_metrics
 from jobs.runtime import status_files
 from jobs.runtime.request_counters import ServerCounters
-from jobs.runtime.status_files import JobStatus, SourceHealth, Status, WatchStatus
+from jobs.runtime.status_files import ScheduledJobStatus, SourceHealth, SupervisorStatus, WatchStatus
 from tests.support.metrics import Samples, key, samples
 from tests.support.service import AT, FakeBackend, encode_json, review, serve_app
 from tests.support.snapshots import snapshot
@@ -151,7 +151,8 @@ def test_watch_staleness_starts_after_first_list(tmp_path: Path, monkeypatch: py
     ]
     metrics = MetricsExporter(ServerCounters(), tmp_path, 3, get_watches=lambda: watches)
     status_files.write_status(
-        Status(watches=[WatchStatus("c1", "nodes", 990.0, 1, waiting=7)]), tmp_path / status_files.STATUS_FILE
+        SupervisorStatus(watches=[WatchStatus("c1", "nodes", 990.0, 1, waiting=7)]),
+        tmp_path / status_files.STATUS_FILE,
     )
     values = _samples(metrics.render())
     nodes = {"cluster": "c1", "resource": "nodes"}
@@ -165,11 +166,13 @@ def test_watch_staleness_starts_after_first_list(tmp_path: Path, monkeypatch: py
 def test_newer_supervisor_status_overrides_snapshot(tmp_path: Path) -> None:
     newer = SourceHealth("c1", "usage", AT.timestamp() + 600, AT.timestamp() + 600, "ok", "", 0, None, 1500, 4)
     older = SourceHealth("c1", "nodes", 0.0, 1.0, "failed", "timeout", 0, None, 0, 9)
-    job = JobStatus(
+    job = ScheduledJobStatus(
         runs={"ok": 2, "timeout": 1}, missed=1, overrun=4, running=True, last_start=5.0, last_success=6.0,
         last_seconds=7.0,
     )  # fmt: skip
-    supervisor_status = Status(1.0, {"usage": job}, [newer, older], restarts=2, decisions_flushed=11, flush_errors=1)
+    supervisor_status = SupervisorStatus(
+        1.0, {"usage": job}, [newer, older], restarts=2, decisions_flushed=11, flush_errors=1
+    )
     status_files.write_status(supervisor_status, tmp_path / status_files.STATUS_FILE)
     values = _samples(_metrics(tmp_path).render())
     assert values[key("source_rows_total", cluster="c1", source="usage")] == 1500

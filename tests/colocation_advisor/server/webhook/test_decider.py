@@ -25,7 +25,7 @@ from jobs.config.client_factories import ServedCluster
 from jobs.runtime.rule_runners import SequentialRunner
 from pipeline.errors import BadInput
 from pipeline.objects import pod_from_mapping
-from pipeline.records import PodSelection, Requirement
+from pipeline.records import PodSelection, SelectorRequirement
 from rules.affinity.json_patch import apply_patch
 from rules.recommend import evaluate, recommend
 from rules.request_builder import build_request
@@ -54,7 +54,7 @@ POLICY = Policy(
 #: A running pod with required anti-affinity to the label app=batch.
 ANTI_BATCH_POD = msgspec.structs.replace(
     running_pod("guest/world", "n3"),
-    anti_affinity=(PodSelection((Requirement("app", "In", ("batch",)),), "kubernetes.io/hostname", ("ow",)),),
+    anti_affinity=(PodSelection((SelectorRequirement("app", "In", ("batch",)),), "kubernetes.io/hostname", ("ow",)),),
 )
 HELLO = {"labelSelector": {"matchLabels": {"app": "hello"}}, "topologyKey": "kubernetes.io/hostname"}
 SCENARIO = Scenario(

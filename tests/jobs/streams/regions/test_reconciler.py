@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 import msgspec
 import pytest
 
-from jobs.streams.regions.kubernetes_resources import Conflict, RegionResource
+from jobs.streams.regions.kubernetes_resources import RegionResource, VersionConflict
 from jobs.streams.regions.pe_notifier import NotificationStore
 from jobs.streams.regions.reconciler import MARK_WRITE_DELAY_S, Reconciler
 from jobs.streams.regions.work_queue import Recheck, RegionChanged, RegionDeleted, RegionsListed, WorkQueue
@@ -42,7 +42,7 @@ class FakeApi:
             raise fault
         current = self.read_region(name)
         if version != current.version:
-            raise Conflict("kubernetes", "status_409", "conflict")
+            raise VersionConflict("kubernetes", "status_409", "conflict")
         index = spec.region_index
         self.change(index, status)
         self.writes.append(status)
@@ -511,7 +511,7 @@ def conflicting_while(write: Callable[..., str], while_: Callable[[], bool]) -> 
 
     def refused(*arguments: object) -> str:
         if while_():
-            raise Conflict("kubernetes", "status_409", "conflict")
+            raise VersionConflict("kubernetes", "status_409", "conflict")
         return write(*arguments)
 
     return refused
