@@ -1,1 +1,5 @@
-"""The jobs that fill, train on, export and back up the stored history."""
+"""The jobs that fill, train on, export and back up the stored history.
+
+The service fits the windows about once an hour, and then assesses a week. A collection measures only the new minutes,
+and assesses only if `news` finds a reason.
+"""
