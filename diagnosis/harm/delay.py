@@ -23,7 +23,7 @@ from featurestore.arrow_conversion import to_floats, to_mask
 from featurestore.numeric.minutes import MINUTES_PER_HOUR, MinuteIndex, MinuteShares, flag_lasting
 from featurestore.records.causes import Cause
 from featurestore.records.findings import Finding
-from featurestore.records.hourly_loss import Remainder
+from featurestore.records.hourly_loss import SERVICES, Remainder
 from featurestore.records.impact import IMPACT, Spell
 from featurestore.records.proofs import FixVerdict
 
@@ -193,7 +193,7 @@ class Delay:
         if not is_counted.any():
             return Slowdown(None)
         is_slow = self._flag_worst_times(is_counted)
-        seconds = float(round(self.seconds[is_slow].sum())) if self.is_exact and is_slow.any() else None
+        seconds = float(round(self.seconds[is_slow].sum())) if self.is_exact and self.seconds[is_slow].any() else None
         requests = float(self.affected[is_slow].sum())
         if not requests:
             return Slowdown(seconds)
@@ -210,7 +210,7 @@ class Delay:
         worst = self.measure_impacts(is_counted).argmax()
         in_hour = (self.minutes >= start[worst]) & (self.minutes < stop[worst])
         is_slow = is_counted
-        # A fit finds a little loss in most minutes. The first pass leaves those out of the second one's mean.
+        # The first pass leaves the mild minutes out of the second one's mean.
         for _ in range(2):
             counted = in_hour & is_slow
             is_slow = 2 * self.lost_s * self.calm_s[counted].sum() >= self.calm_s * self.lost_s[counted].sum()
@@ -270,6 +270,8 @@ class _LossColumns:
         factor = 1 + added_s / np.where(self.usual_s > 0, self.usual_s, np.inf)
         is_noticeable = (self.per_request_s >= IMPACT.min_replica_delay_s) & self.index.is_exact
         self.replica_factor = factor * is_noticeable
+        is_measured = to_mask(pc.is_in(loss["source"], pa.array([INCIDENTS, SERVICES])))
+        self.is_fitted = ~is_measured & (self.per_request_s > 0)
 
     def read_usual(self, rows: Ints, *, is_waiting: bool) -> _UsualTime:
         """Return a victim's usual time, given all its rows."""
@@ -304,7 +306,8 @@ class _LossColumns:
         by_minute = np.bincount(position, lost_s[shares.row] * shares.share).astype(np.float64)
         seconds = np.zeros(len(minutes))
         timed_s = self.affected_s[shares.row] / self.index.count_minutes(shares.row)
-        np.maximum.at(seconds, position, np.where(timed_s > 0, np.minimum(timed_s, 60.0), 60.0))
+        is_lasting = shares.flag_typical() | ~self.is_fitted[shares.row]  # A fit finds a little loss in most minutes.
+        np.maximum.at(seconds, position, np.where(timed_s > 0, np.minimum(timed_s, 60.0), 60.0 * is_lasting))
         affected = np.zeros(len(minutes))
         calm_s = usual.look_up(minutes)
         if not is_waiting:
@@ -336,17 +339,16 @@ class _LossColumns:
     ) -> tuple[Floats, Floats]:
         """Return `Delay.affected` and `Delay.calm_s`, given each minute's requests and their usual latency.
 
-        An incident has measured both, more finely than by the minute. Of a fit, only the share of the requests that
-        it found affected is used, and never its baseline.
+        An incident has measured both, more finely than by the minute. Of a fit, only the delay that it found for each
+        affected request is used, and never its baseline. Any other row concerns all requests of its minutes.
         """
-        of_incidents = shares.share * self.is_incident[shares.row]
-        timed = np.bincount(position, self.affected_requests[shares.row] * of_incidents)
-        timed_s = np.bincount(position, self.usual_s[shares.row] * of_incidents)
-        _, row = np.unique(shares.row, return_inverse=True)
-        meanwhile = np.bincount(row, requests[position] * shares.flag_typical()).astype(np.float64)[row]
-        counted = self.affected_requests[shares.row]
-        reach = np.where(counted > 0, share_of(counted, meanwhile), 1.0) * ~self.is_incident[shares.row]
-        others = np.minimum(np.bincount(position, reach), 1.0) * np.maximum(requests - timed, 0.0)
+        row = shares.row
+        of_incidents = shares.share * self.is_incident[row]
+        timed = np.bincount(position, self.affected_requests[row] * of_incidents)
+        timed_s = np.bincount(position, self.usual_s[row] * of_incidents)
+        of_fits = share_of(self.request_s[row] * shares.share, self.per_request_s[row])
+        counted = np.where(self.is_fitted[row], of_fits, requests[position]) * ~self.is_incident[row]
+        others = np.minimum(np.bincount(position, counted), np.maximum(requests - timed, 0.0))
         return timed + others, timed_s + others * level_s
 
 
