@@ -53,6 +53,8 @@ _Periods = Sequence[tuple[datetime, datetime]]
 
 #: Two services slow down together if each is slow for this share of the other's slow time.
 _TOGETHER: Final = 0.5
+#: Within one workload, a cause can join those with a lower number.
+_ORDER_OF_FOLLOWERS: Final = {Cause.CPU_LIMIT: 1, Cause.OWN_LOAD: 2, Cause.CROWDING: 3}
 
 
 def join_findings(
@@ -87,13 +89,14 @@ def join_findings(
 
 def is_follower(finding: Finding) -> bool:
     """Return whether a finding only adds to an earlier cause in the same workload, whose fix it shares."""
-    return isinstance(finding, OwnLoad | Crowding) and bool(finding.part_of) and not finding.is_consequence
+    return isinstance(finding, OwnLoad | Crowding | CpuLimit) and bool(finding.part_of) and not finding.is_consequence
 
 
 def _find_leaders(felt: Sequence[OtherCause], findings: Findings) -> dict[str, str]:
-    """Return the problem that each slowdown by load joins, because it happened only during an earlier one.
+    """Return the earlier problem that each slowdown by load or throttling joins, because it happened only then.
 
     A slower revision, a limit or a slow callee leaves a workload less capacity, so that the usual load hurts it.
+    A revision that needs more CPU time also reaches a limit that was enough before.
     A busy cluster that also slows other workloads down stays a problem of its own.
     """
     crowded = {each.victim for each in (*findings.findings, *felt) if each.problem_subject == BUSY_CLUSTER}
@@ -103,14 +106,17 @@ def _find_leaders(felt: Sequence[OtherCause], findings: Findings) -> dict[str, s
             by_victim[each.victim].append(each)
     leaders: dict[str, str] = {}
     for victim, own in by_victim.items():
-        own.sort(key=lambda each: (isinstance(each, Crowding), isinstance(each, OwnLoad), min(each.periods)))
+        own.sort(key=lambda each: (_ORDER_OF_FOLLOWERS.get(each.cause, 0), min(each.periods)))
         for position, finding in enumerate(own):
+            candidates = own[:position]
             is_own_load = isinstance(finding, OwnLoad) and not finding.origin
-            if not (is_own_load or (isinstance(finding, Crowding) and crowded == {victim})):
+            if isinstance(finding, CpuLimit):
+                candidates = [each for each in candidates if isinstance(each, SlowRollout)]
+            elif not (is_own_load or (isinstance(finding, Crowding) and crowded == {victim})):
                 continue
             slow = to_periods(finding.periods)
             if leader := next(
-                (each for each in own[:position] if happens_only_during(slow, to_periods(each.periods))), None
+                (each for each in candidates if happens_only_during(slow, to_periods(each.periods))), None
             ):
                 leaders[finding.id] = leaders.get(leader.id, leader.problem_id)
     return leaders

@@ -142,6 +142,13 @@ def test_a_caller_that_waited_since_a_confirmed_rollout_is_linked_to_it() -> Non
     assert (joined.linked_id, joined.origin_cause, joined.problem_id) == (rollout.id, "rollout", rollout.problem_id)
 
 
+@pytest.mark.parametrize(("hour", "causes"), [(3, {"rollout"}), (6, {"rollout", "cpu_limit"})])
+def test_throttling_that_came_only_with_a_slow_revision_belongs_to_its_rollout(hour: int, causes: set[str]) -> None:
+    [(start, end)] = during(3)
+    rollout = SlowRollout(victim=WEB, revisions=[SlowRevision(WEB, "5c6b7f9d88", start, end, 0.02, 0.04)])
+    assert {each.cause for each in group(CpuLimit(victim=WEB, periods=during(hour)), rollout)} == causes
+
+
 def test_a_culprit_that_is_slow_only_in_its_own_incidents_has_one_problem() -> None:
     """The victims only slowed down, so their callers' unexplained delay would not be a consequence."""
     shortage = replace(SHORTAGE, victims=[IncidentVictim(workload=WEB, harm=[HarmKind.LATENCY])])
