@@ -56,7 +56,7 @@ def print_harm(findings: Findings, *, verbose: bool) -> None:
         _write(render_summary(findings))
     else:
         _print_problems("The scanned history has", findings)
-        print_line("An arrow leads from the usual latency to the mean in the slow minutes. Part 11 tests the fixes.")
+        print_line("An arrow leads from the usual latency to the mean while it was slow. Part 11 tests the fixes.")
 
 
 def print_release(outlooks: Sequence[Outlook]) -> None:

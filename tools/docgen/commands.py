@@ -193,9 +193,6 @@ def _describe_output(name: str) -> Iterator[str]:
     if name in WITHOUT_OUTPUT:
         yield f"This command has no `-o` option: {WITHOUT_OUTPUT[name]}."
         return
-    if OUTPUT_FIELDS[name] is _TRIAL_FIELDS:
-        yield "The fields are those of one trial in `colocate trial status`."
-        return
     for option, names in OUTPUT_FIELDS[name].items():
         label = f"Fields of `{option}`" if option else "Fields"
         yield names if isinstance(names, str) else f"{label}: {', '.join(f'`{field}`' for field in names)}."
