@@ -27,6 +27,7 @@ class OpenFinding(msgspec.Struct, frozen=True):
     id: str = ""
     resource: str = ""
     disruptions: int = 0
+    is_of_function: bool = False
 
     @property
     def kills_pods(self) -> bool:
@@ -102,6 +103,7 @@ def read_open_findings(tables: Mapping[str, pa.Table]) -> OpenFindings:
     problems = [problem for document in documents for problem in document.problems]
     problems = [problem for problem in problems if problem.state.is_open and problem.severity != Severity.INFO]
     problems = [_mark_kills(problem, killing) for problem in problems]
+    problems += _list_crowd_members(problems, findings)
     plan = [action for document in documents for action in document.plan]
     if not findings:
         return OpenFindings(problems=problems, plan=plan, risk_actions=risk_actions)
@@ -125,6 +127,16 @@ def read_open_findings(tables: Mapping[str, pa.Table]) -> OpenFindings:
         if pair.severity == Severity.CRITICAL:
             shared += [(node, pair) for node in nodes_of[pair.victim] & nodes_of[pair.aggressor]]
     return OpenFindings(dict(by_workload), shared, nodes_of, problems, plan, risk_actions)
+
+
+def _list_crowd_members(problems: Sequence[OpenProblem], findings: Sequence[OpenFinding]) -> list[OpenProblem]:
+    """Return a problem for each found pair of a function in a crowd. It is small in all, but a risk for a new pod."""
+    crowds = {name: problem for problem in problems if not problem.culprits for name in problem.findings}
+    return [
+        msgspec.structs.replace(crowds[each.id], cause=each.cause, culprits=[each.aggressor], victims=[each.victim])
+        for each in findings
+        if each.is_of_function and each.id in crowds
+    ]
 
 
 def _mark_kills(problem: OpenProblem, killing: set[str]) -> OpenProblem:
