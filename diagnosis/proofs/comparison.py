@@ -189,10 +189,11 @@ class FixTest:
         if relapse and _is_above(relapse[0], _RELAPSE) and not _is_above(reliefs[0], _RELAPSE):
             reliefs = relapse if reliefs[0].remaining <= _FIXED or was_fixed else reliefs
         verdict = _judge(reliefs[0], was_fixed=was_fixed)
-        is_less_busy = self._request_rate[trial.tested].mean() < AT_WORK * (before.request_rate or 0.0)
+        load = float(self._request_rate[trial.tested].mean()) / before.request_rate if before.request_rate else 1.0
+        is_less_busy = load < AT_WORK
         if is_less_busy and verdict is not FixVerdict.NOT_FIXED and not _is_above(reliefs[0], _RELAPSE):
             return earlier or replace(proof, reason="The victim's load has been too low for a comparison.")
-        if verdict is not FixVerdict.NOT_FIXED and not was_fixed and _hides_harm(reliefs, verdict):
+        if verdict is not FixVerdict.NOT_FIXED and not was_fixed and _hides_harm(reliefs, verdict, load):
             reason = "The victim has been slower than usual since the change, even in calm minutes."
             return replace(proof, reason=reason, reliefs=reliefs)
         if verdict is FixVerdict.TOO_EARLY:
@@ -580,10 +581,15 @@ def _is_above(relief: Relief, share: float) -> bool:
     return relief.remaining - relief.margin > share
 
 
-def _hides_harm(reliefs: Sequence[Relief], verdict: FixVerdict) -> bool:
-    """Return whether the relief is only that the usual latency has risen, as from 40 → 62 ms to 65 → 65 ms."""
+def _hides_harm(reliefs: Sequence[Relief], verdict: FixVerdict, load: float) -> bool:
+    """Return whether the relief is only that the usual latency has risen, as from 40 → 62 ms to 65 → 65 ms.
+
+    A request rate of `load` times the earlier one can explain a rise by that factor.
+    """
     latencies = [each for each in reliefs if each.before.signal is Signal.LATENCY]
-    against_earlier = [Relief(each.before, replace(each.after, usual=each.before.usual)) for each in latencies]
+    against_earlier = [
+        Relief(each.before, replace(each.after, usual=each.before.usual * max(load, 1.0))) for each in latencies
+    ]
     allowed = _RELAPSE if verdict is FixVerdict.FIXED else 1 - IMPACT.fix_of_problem
     return any(_is_above(each, allowed) for each in against_earlier)
 
