@@ -146,7 +146,7 @@ def classify_pairs(
     # its harmless ones. A pair that interferes takes the size that is closer to its own runs.
     is_sized = has_prediction & is_observed & (probability >= THRESHOLDS.likely) & (tail[:, 0] <= 0.5)
     _, own_size, own_low, own_high = _predict_from_factors(factors, pairs, is_sized, expected, options)
-    measured = np.expm1(pairs.estimate[is_sized])
+    measured = np.expm1(estimate[is_sized])
     is_closer = np.abs(own_size - measured) < np.abs(slowdown[is_sized] - measured)
     slowdown[is_sized] = np.where(is_closer, own_size, slowdown[is_sized])
     low[is_sized] = np.minimum(low[is_sized], own_low)
