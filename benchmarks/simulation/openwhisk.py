@@ -134,7 +134,7 @@ class _Cluster:
         self.conditions, self.rng = conditions, np.random.default_rng([seed, 39])
         rng, n = self.rng, conditions.functions
         self.names = [f"guest/f{index:02d}" for index in range(n)]
-        self.names += [f"batch/Job/job{index}" for index in range(N_BATCH_PODS * conditions.other_pods)]
+        self.names += [f"batch/job/job{index}" for index in range(N_BATCH_PODS * conditions.other_pods)]
         self.popularity = 1.0 / (1.0 + rng.permutation(n)) ** (0.3 if conditions.dense else 1.0)
         self.median = np.exp(rng.uniform(0.0, np.log(8.0), n))
         self.spread = rng.uniform(0.15, 0.4, n)

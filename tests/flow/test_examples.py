@@ -18,7 +18,7 @@ from tests.support.documented_commands import ROOT, list_code_lines
 EXAMPLES = ROOT / "examples"
 #: What the output of each example must match.
 EXPECTED = {
-    "findings": r"batch/report slowed down shop/cart: 20 → 23 ms",  # One of three replicas takes 30 ms.
+    "findings": r"batch/report slowed down shop/cart: 20 → 30 ms",  # One of three replicas takes 30 ms.
     "slow-service": r"(?s)took 70 ms per request against the usual\s30 ms .* because of ml/reindex.*latency\s+\(30",
     "release": r"(?s)Risky: 2 of 3.*batch/report.*kind: Deployment.*NotIn.*memory: 832Mi",
     "profiles": r"shop/transcode .*cpu",

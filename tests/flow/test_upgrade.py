@@ -42,7 +42,7 @@ def test_findings_keep_their_ids_states_and_harm(upgraded: Product) -> None:
     after = upgraded.read_findings()
     for name in ("findings", "other_causes"):
         for old, new in zip(before[name], after[name], strict=True):
-            assert new["harm"] == pytest.approx(old["harm"])
+            assert {key: new["harm"][key] for key in old["harm"]} == pytest.approx(old["harm"])
             for field in ("id", "state", "severity", "incidents"):
                 assert new[field] == old[field]
 

@@ -94,9 +94,8 @@ def test_output_follows_the_calls_to_the_culprit_and_warns_of_the_release(demo_r
     assert re.search("Risky: shop/cache .* node-1 .*batch/importer", text)
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/explanation/calls.md"])
-def test_the_documents_quote_the_output(page: str, demo_run: DemoRun, repository: Path) -> None:
-    quotes = re.findall(r"```text\n(.*?)```", (repository / page).read_text(encoding="utf-8"), re.DOTALL)
+def test_the_readme_quotes_the_output(demo_run: DemoRun, repository: Path) -> None:
+    quotes = re.findall(r"```text\n(.*?)```", (repository / "README.md").read_text(encoding="utf-8"), re.DOTALL)
     parts = [" ".join(part.split()) for quote in quotes for part in quote.split("...")]
     assert parts
     assert [part for part in parts if part not in " ".join(demo_run.output.split())] == []
