@@ -34,7 +34,10 @@ from interference.profiles.function_profiles import AMOUNTS, RESOURCES
 from interference.profiles.side_classifier import MIN_CONFIDENCE, SidePredictions, predict_side
 from pipeline.function_names import is_unidentified
 
-#: A side is low if its interval lies below `MIN_SCORE`, or if at least this many of its measured pairs, and half of
+#: The mean over hundreds of functions dilutes a few harmful pairs. So from this share of `MIN_SCORE` on, a function's
+#: side is never low, and several found pairs make it high.
+_MARGIN = 0.5
+#: A side is low if its interval lies below that margin, or if at least this many of its measured pairs, and half of
 #: them, are found or cleared.
 _MIN_DECIDED_PAIRS = 3
 #: Any function looks insensitive next to quiet neighbours, and quiet next to insensitive ones. So a low side
@@ -225,13 +228,17 @@ def _summarize_sides(
         if name in functions and name not in with_revealing_partner:
             n_required = max(n_required, min(_MIN_ARBITRARY_PARTNERS, len(functions) / 2))
         has_enough_verdicts = n_found + counts[name, Verdict.CLEARED] >= n_required
+        is_near = score >= _MARGIN * MIN_SCORE
+        is_high = score >= MIN_SCORE and (n_found > 0 or low >= _MARGIN * MIN_SCORE)
+        is_high = is_high or (is_near and n_found >= _MIN_DECIDED_PAIRS and name in functions)
+        is_clearly_low = has_enough_verdicts and not (is_near and name in functions)
         sides[name] = _Side(
             score=score,
             resource=resources.get(name, ""),
             has_found_pair=n_found > 0,
             has_harmful_pair=n_found + counts[name, Verdict.SUSPECTED] > 0,
-            is_high=score >= MIN_SCORE and (n_found > 0 or low >= MIN_SCORE / 2),
-            is_low=score < MIN_SCORE and (has_enough_verdicts or high < MIN_SCORE),
+            is_high=is_high,
+            is_low=score < MIN_SCORE and (is_clearly_low or high < _MARGIN * MIN_SCORE),
         )
     return sides
 
@@ -289,7 +296,7 @@ def _complete_profile(name: str, caused: _Side, suffered: _Side, predictions: Se
 def _complete_side(side: _Side, probability: float | None) -> _Side:
     if probability is None:
         return side
-    may_be_high = side.has_harmful_pair or (side.score or 0.0) >= MIN_SCORE
+    may_be_high = side.has_harmful_pair or (side.score or 0.0) >= _MARGIN * MIN_SCORE
     is_low = probability <= 1.0 - MIN_CONFIDENCE and not may_be_high
     return replace(side, is_high=probability >= MIN_CONFIDENCE, is_low=is_low)
 

@@ -33,8 +33,8 @@ from interference.verdict_rules import PairChecks, decide
 #: Other pairs must not accuse a pair against its own data. With this prior, a probability of 0.9 needs a Bayes factor
 #: of 3, the least that counts as positive evidence. See Kass and Raftery, J. Am. Statist. Assoc. 90 (1995) 773.
 _MAX_PRIOR = 0.75
-#: The factors count for at most this probability. A bias that all of a victim's estimates share looks like
-#: sensitivity, and must not make its pairs `found`.
+#: The factors count for at most this probability, unless as large a share of all pairs interferes. A bias that all
+#: of a victim's estimates share looks like sensitivity, and must not make its pairs `found`.
 _MAX_PREDICTED = 0.4
 
 #: A caller's slowdown is attributed to its callee if it is below this fraction of the callee's.
@@ -207,7 +207,8 @@ def _raise_prior(share: float, factors: Factors, pairs: PairEstimates, options: 
     """Return each pair's prior probability: the `share` of all pairs, or more if its factors predict harm."""
     predicted = np.zeros(len(pairs.victim))
     predicted[pairs.has_column] = factors.predict_exceeding(options.min_effect)
-    return np.maximum(np.minimum(predicted, _MAX_PREDICTED), min(share, _MAX_PRIOR))
+    limit = _MAX_PRIOR if share >= _MAX_PREDICTED else _MAX_PREDICTED
+    return np.maximum(np.minimum(predicted, limit), min(share, _MAX_PRIOR))
 
 
 def _predict_from_factors(
