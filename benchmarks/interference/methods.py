@@ -65,9 +65,10 @@ def train_model(scenario: cluster.Scenario, records: cluster.Records) -> Trainin
     amounts = dict(zip(AMOUNTS, scenario.profile.T, strict=True))
     declared = {"function": names, "node_type": [""] * len(names), **amounts}
     activations = to_activation_table(records, scenario.node_type, seconds / 86_400)
+    profiles = pa.table(declared | {"interference_class": [None] * len(declared["function"])}, PROFILES)
     with tempfile.TemporaryDirectory() as directory:
         store = Store(Path(directory) / "history.duckdb")
-        for name, rows in (("activations", activations), ("profiles", pa.table(declared, PROFILES))):
+        for name, rows in (("activations", activations), ("profiles", profiles)):
             ingest(store, "bench", Batch(name, rows), collected=END)
         period = Period(END - timedelta(seconds=seconds + 1), END + timedelta(seconds=1))
         return fit_period(store, "bench", period, TrainingOptions())[1]
