@@ -349,7 +349,7 @@ class _LossColumns:
         of_fits = share_of(self.request_s[row] * shares.share, self.per_request_s[row])
         counted = np.where(self.is_fitted[row], of_fits, requests[position]) * ~self.is_incident[row]
         others = np.minimum(np.bincount(position, counted), np.maximum(requests - timed, 0.0))
-        return timed + others, timed_s + others * level_s
+        return (timed + others).astype(np.float64), timed_s + others * level_s
 
 
 class Delays:
