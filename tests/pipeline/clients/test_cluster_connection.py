@@ -96,6 +96,7 @@ def serve_tunnel(port: int) -> Iterator[tuple[int, list[bytes]]]:
         server.shutdown()
 
 
+@pytest.mark.external("openssl")
 @pytest.mark.parametrize("scheme", ["http", "socks5"])
 def test_search_uses_the_proxy_and_the_tls_server_name(scheme: str, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("NO_PROXY", "*")  # It does not apply to proxy-url.
@@ -115,6 +116,7 @@ def test_search_uses_the_proxy_and_the_tls_server_name(scheme: str, tmp_path: Pa
     assert all(b"localhost" in target for target in targets)
 
 
+@pytest.mark.external("openssl")
 def test_server_of_another_authority_gets_no_request(tmp_path: Path) -> None:
     (tmp_path / "other").mkdir()
     authority, _ = make_certificate(tmp_path / "other")
@@ -131,6 +133,7 @@ def test_server_of_another_authority_gets_no_request(tmp_path: Path) -> None:
         assert search(write_config(tmp_path / "config", {"server": url, "insecure-skip-tls-verify": True}))
 
 
+@pytest.mark.external("openssl")
 def test_certificates_need_no_key_identifiers_but_are_verified(tmp_path: Path, monkeypatch) -> None:
     strict = ssl.create_default_context()
     strict.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
