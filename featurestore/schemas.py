@@ -12,6 +12,7 @@ from typing import Final
 import pyarrow as pa
 
 from featurestore.arrow_conversion import TEXT, TIME
+from featurestore.factor_columns import FACTORS as FACTORS
 from pipeline.schemas import CALLS, WINDOWS, WORKLOADS, make_schema
 
 _STRING = pa.string()
@@ -113,9 +114,6 @@ WORKLOAD_PROFILES = make_schema(
 )
 
 #: How each workload and its neighbours affect each other. `featurestore.records.interference_classes` has the codes.
-#: A function's factors with their 90 % intervals, null if it has too few overlaps. One activation of a function a
-#: lengthens those of a function v by about sensitivity[v] * pressure[a]. The mean pressure is 1.
-FACTORS = ("sensitivity", "sensitivity_low", "sensitivity_high", "pressure", "pressure_low", "pressure_high")
 INTERFERENCE_PROFILES = make_schema(
     workload=_STRING,
     interference_class=_STRING,

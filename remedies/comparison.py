@@ -1,17 +1,14 @@
 """Put the options for some findings into the form in which a report compares them."""
 
 from collections.abc import Sequence
-from typing import Final
 
 from diagnosis.findings.harm import rank_urgency
 from diagnosis.problems.grouping import is_follower
-from featurestore.records.finding_parts import ComparedOption
+from featurestore.records.finding_parts import DOING_NOTHING, ComparedOption
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.impact import IMPACT
 from remedies.drafts import Option
 from remedies.state import PlanState, is_cpu_wait, is_disruptive, lost_seconds, weigh_delay
-
-DOING_NOTHING: Final = ComparedOption(title="Do nothing.", gain_share=0.0, losers="The victims, as today")
 
 
 def compare_options(state: PlanState, findings: Sequence[Finding], options: Sequence[Option]) -> list[ComparedOption]:

@@ -1,5 +1,6 @@
 """The entry point of ``colocate``: global options, command registration and error handling."""
 
+import importlib
 import io
 import os
 import re
@@ -11,20 +12,6 @@ from typing import Annotated, Any, get_type_hints
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from colocation_advisor.cli import (
-    backup,
-    collect,
-    disks,
-    export,
-    hpa,
-    learn,
-    recommend,
-    scan,
-    serve,
-    show,
-    streams,
-    trial,
-)
 from colocation_advisor.cli.common import EXIT_BAD_INPUT, EXIT_OK, EXIT_PARTIAL, warn
 from colocation_advisor.cli.help_examples import add_examples, walk_commands
 from colocation_advisor.cli.help_layout import PanelCommand
@@ -42,6 +29,20 @@ _PROGRAM = "colocate"
 _HELP_OPTIONS = ["-h", "--help"]
 _EXIT_INTERRUPTED = 130
 
+_COMMANDS_BY_MODULE = {
+    "scan": ("scan", "helm-values"),
+    "collect": ("collect",),
+    "learn": ("learn", "import", "doctor"),
+    "recommend": ("recommend",),
+    "show": ("findings", "interference", "workloads", "nodes", "decisions"),
+    "serve": ("serve", "demo"),
+    "trial": ("trial",),
+    "streams": ("streams",),
+    "hpa": ("hpa",),
+    "disks": ("disks",),
+    "export": ("export", "sql"),
+    "backup": ("store",),
+}
 _COMMANDS_BY_HEADING = {
     "Get started": ("scan", "demo", "doctor"),
     "Keep a history": ("collect", "import", "learn", "export", "store"),
@@ -63,30 +64,23 @@ class _RootGroup(TyperGroup):
                 )
 
 
-app = typer.Typer(
-    cls=_RootGroup,
-    name=_PROGRAM,
-    help="Find out which workloads slow each other down on a node, and recommend where new pods should run.",
-    no_args_is_help=True,
-    pretty_exceptions_enable=False,
-    rich_markup_mode=None,  # Importing rich would double the time that --help takes.
-    context_settings={"help_option_names": _HELP_OPTIONS},
-)
-for _module in (
-    scan,
-    collect,
-    learn,
-    recommend,
-    show,
-    serve,
-    trial,
-    streams,
-    hpa,
-    disks,
-    export,
-    backup,
-):
-    _module.register(app)
+def create_app(command: str = "") -> typer.Typer:
+    """Create the application. If `command` names a command, load only its module, because the others take time."""
+    app = typer.Typer(
+        cls=_RootGroup,
+        name=_PROGRAM,
+        help="Find out which workloads slow each other down on a node, and recommend where new pods should run.",
+        no_args_is_help=True,
+        pretty_exceptions_enable=False,
+        rich_markup_mode=None,  # Importing rich would double the time that --help takes.
+        context_settings={"help_option_names": _HELP_OPTIONS},
+    )
+    app.callback()(root)
+    selected = [module for module, commands in _COMMANDS_BY_MODULE.items() if command in commands]
+    for module in selected or _COMMANDS_BY_MODULE:
+        importlib.import_module(f"colocation_advisor.cli.{module}").register(app)
+    _set_help_layout(app)
+    return app
 
 
 def _set_help_layout(group: typer.Typer) -> None:
@@ -98,9 +92,6 @@ def _set_help_layout(group: typer.Typer) -> None:
         _set_help_layout(subgroup.typer_instance)
 
 
-_set_help_layout(app)
-
-
 def _print_version(requested: bool) -> None:
     if requested:
         from importlib.metadata import version
@@ -109,7 +100,6 @@ def _print_version(requested: bool) -> None:
         raise typer.Exit
 
 
-@app.callback()
 def root(
     context: typer.Context,
     config: Annotated[
@@ -169,8 +159,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if isinstance(sys.stdout, io.TextIOWrapper):
             # Windows encodes redirected output in a code page that lacks characters of the reports, such as arrows.
             sys.stdout.reconfigure(encoding="utf-8", errors=sys.stdout.errors)
-        command = add_examples(typer.main.get_command(app))
-        args = _move_config_to_front(sys.argv[1:] if arguments is None else arguments)
+        config, others = _split_config(sys.argv[1:] if arguments is None else arguments)
+        command = add_examples(typer.main.get_command(create_app(others[0] if others else "")))
+        args = [*config, *others]
         code = (
             EXIT_OK if _print_help(command, args) else command(args=args, prog_name=_PROGRAM, standalone_mode=False)
         )
@@ -202,8 +193,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return code if isinstance(code, int) else EXIT_OK
 
 
-def _move_config_to_front(arguments: Sequence[str]) -> list[str]:
-    """Turn ``collect -c FILE`` into ``-c FILE collect``, because Typer accepts global options only there."""
+def _split_config(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Separate ``-c FILE`` from the other arguments, because Typer accepts global options only before the command."""
     config: list[str] = []
     others: list[str] = []
     remaining = iter(arguments)
@@ -218,7 +209,7 @@ def _move_config_to_front(arguments: Sequence[str]) -> list[str]:
             config += [argument, file]
         else:
             others.append(argument)
-    return [*config, *others]
+    return config, others
 
 
 def _print_help(command: Any, args: Sequence[str]) -> bool:

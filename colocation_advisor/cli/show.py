@@ -43,6 +43,8 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from featurestore.snapshot import Snapshot
+    from featurestore.store.database import Store
+    from jobs.config import Settings
 
 #: The columns of each table without ``--wide``.
 _PAIR_COLUMNS = (
@@ -118,13 +120,10 @@ def findings(
     """
     start, end = parse_bounds(since, until, "--")
 
-    from colocation_advisor.report.pair_evidence import require_namespace
     from colocation_advisor.report.selection import build_selection, complete_range
     from colocation_advisor.scanner.output_files import check_destinations
     from colocation_advisor.scanner.result import ScanResult
-    from diagnosis.findings.node_map import read_node_map, read_node_memory
     from diagnosis.problems.published import read_findings, read_loss, read_plots
-    from featurestore.store.database import Store
 
     check_destinations(html, patches)
     settings = read_settings(context)
@@ -133,7 +132,11 @@ def findings(
     snapshot = read_snapshot(settings)
     cluster = select_cluster(cluster, settings, snapshot)
     length = timedelta(days=days)
-    selected = None if namespace is None else require_namespace(snapshot, cluster, namespace)
+    selected = None
+    if namespace is not None:
+        from colocation_advisor.report.pair_evidence import require_namespace
+
+        selected = require_namespace(snapshot, cluster, namespace)
     selection = build_selection(snapshot, cluster, selected, complete_range(start, end, length), length=length)
     if selected:
         listed = selection.read_findings(with_neighbours=True)
@@ -141,17 +144,25 @@ def findings(
         listed = read_findings(snapshot, cluster, selection.period)
     if cluster not in snapshot.models and not listed.all_causes:
         raise BadInput(f"cluster {cluster!r}: no model yet; {_LEARN_FIRST}")
-    store = Store(settings.store.path, settings.store.deadline)
     if workload is not None:
-        listed = selection.explain_workload(listed, store, selection.find_workload(workload, "--workload"))
+        full_name = selection.find_workload(workload, "--workload")
+        listed = selection.explain_workload(listed, _open_store(settings), full_name)
     result = ScanResult(listed, f"Cluster {cluster}", read_plots(snapshot, cluster))
     if html and selection.period:
         result = replace(result, loss=read_loss(selection.snapshot, cluster, selection.period))
-    if html and store.path.exists():
+    if html and settings.store.path.exists():
+        from diagnosis.findings.node_map import read_node_map, read_node_memory
+
         memory = read_node_memory(snapshot, cluster)
-        node_map = store.read(lambda con: read_node_map(con, cluster, listed, memory_bytes=memory))
+        node_map = _open_store(settings).read(lambda con: read_node_map(con, cluster, listed, memory_bytes=memory))
         result = replace(result, node_map=node_map)
     raise typer.Exit(write_result(result, output, html=html, patches=patches, limit=limit, verbose=verbose))
+
+
+def _open_store(settings: "Settings") -> "Store":
+    from featurestore.store.database import Store  # Most commands need only the snapshot.
+
+    return Store(settings.store.path, settings.store.deadline)
 
 
 def interference(
@@ -502,12 +513,11 @@ def decisions(
     could have run.
     """
     from featurestore.store import decision_spool
-    from featurestore.store.database import Store
 
     settings = read_settings(context)
     if not settings.store.path.exists():
         raise BadInput(f"store.path: {settings.store.path}: no such file (colocate serve records decisions)")
-    table = Store(settings.store.path, settings.store.deadline).read(
+    table = _open_store(settings).read(
         lambda con: decision_spool.list_decisions(
             con, limit=limit, cluster=cluster, namespace=namespace, function=function
         )

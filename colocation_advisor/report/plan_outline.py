@@ -9,11 +9,10 @@ from msgspec.structs import replace
 
 from colocation_advisor.report import wording
 from colocation_advisor.report.blocks import Block, Command, Item, Patch, RiskItem, Section, Step, Table
-from featurestore.records.finding_parts import Action, Change, ComparedOption, HelmValues
+from featurestore.records.finding_parts import DOING_NOTHING, Action, Change, ComparedOption, HelmValues
 from jobs.runtime.json_conversion import to_jsonable
 from pipeline.formats import Names, count_noun, format_lost, format_share, join_names, join_workloads
 from pipeline.yaml_output import dump_yaml
-from remedies.comparison import DOING_NOTHING
 from remedies.delivery.helm_values import CPU_TARGET
 
 EDITS_TITLE: Final = "What the fixes change"

@@ -1,7 +1,11 @@
-"""Select the findings of a namespace, a range of time or a workload, for ``colocate findings`` and the server."""
+"""Select the findings of a namespace, a range of time or a workload, for ``colocate findings`` and the server.
+
+A plain ``colocate findings`` needs neither DuckDB nor the remedies, so the methods that do import them.
+"""
 
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING
 
 import pyarrow.compute as pc
 from msgspec.structs import replace
@@ -9,18 +13,17 @@ from msgspec.structs import replace
 from diagnosis.findings.harm import add_harm
 from diagnosis.findings.short_names import omit_kinds, suggest_workloads
 from diagnosis.problems import published
-from diagnosis.problems.breakdown import explain_range
 from diagnosis.problems.grouping import add_problems
-from diagnosis.problems.measured_range import add_reference, read_range_history
 from diagnosis.team_access.namespaces import Namespace, restrict_snapshot, select_harm, select_namespace
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import DAY, HOUR, RETENTION, floor_hour
 from featurestore.snapshot import Snapshot
-from featurestore.store.database import Store
 from pipeline.errors import BadInput
 from pipeline.records import Period
 from pipeline.times import format_time
-from remedies.delivery.commands import remove_kubeconfig
+
+if TYPE_CHECKING:
+    from featurestore.store.database import Store
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,6 +52,8 @@ class Selection:
 
     def read_findings(self, *, with_neighbours: bool) -> Findings:
         """Return the findings of the period. A namespace's accounts hold only what its own workloads lost."""
+        from remedies.delivery.commands import remove_kubeconfig
+
         period = self.period
         findings = published.read_findings(self.snapshot, self.cluster, period, with_neighbours=with_neighbours)
         if self.namespace:  # See `select_namespace`.
@@ -75,12 +80,15 @@ class Selection:
                 return full
         raise BadInput(f"{parameter}: there is no such workload; {suggest_workloads(name, visible)}")
 
-    def explain_workload(self, findings: Findings, store: Store, workload: str) -> Findings:
+    def explain_workload(self, findings: Findings, store: "Store", workload: str) -> Findings:
         """Apply `explain_range` to the selected findings, for a workload that the user may see.
 
         Raises:
             ColocationError: If the stored windows cannot be read.
         """
+        from diagnosis.problems.breakdown import explain_range
+        from diagnosis.problems.measured_range import add_reference, read_range_history
+
         if self.period is None or not store.path.exists():
             raise BadInput("there is no stored history here; ask the writer, which is the pod that collects data")
         requested = self.time_range or self.period

@@ -8,7 +8,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from colocation_advisor.report.patch_description import describe_changes
 from featurestore.records.finding_parts import Action, ActionKind, Change
 from featurestore.records.findings import (
     Findings,
@@ -128,6 +127,7 @@ def write_proposals(findings: Findings, directory: Path) -> list[Path]:
 
 def _write_changes(findings: Findings, action: Action, changes: Sequence[Change], directory: Path) -> Iterator[Path]:
     """Write one file with the proven values of each release, and one with each patch."""
+    from colocation_advisor.report.patch_description import describe_changes  # It loads the whole planner.
 
     def write(name: str, described: Sequence[Change], usage: Sequence[str], content: object) -> Path:
         path = directory / f"{action.rank}-{name}"

@@ -2,16 +2,18 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 import pandas as pd
 import pyarrow as pa
 
-from colocation_advisor.report.html import render_report
-from diagnosis.findings.node_map import NodeMap
 from diagnosis.findings.pair_plots import PairPlot
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import HOURLY_LOSS
 from pipeline.schemas import CALLS, WINDOWS
+
+if TYPE_CHECKING:
+    from diagnosis.findings.node_map import NodeMap
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,9 +37,11 @@ class ScanResult:
     windows: pa.Table = field(default_factory=WINDOWS.empty_table)
     pairs: pd.DataFrame = field(default_factory=pd.DataFrame)
     loss: pa.Table = field(default_factory=HOURLY_LOSS.empty_table)
-    node_map: NodeMap | None = None
+    node_map: "NodeMap | None" = None
     calls: pa.Table = field(default_factory=CALLS.empty_table)
 
     def to_html(self) -> str:
         """Render the self-contained report."""
+        from colocation_advisor.report.html import render_report
+
         return render_report(self.findings, self.plots, self.source, self.node_map, self.loss)

@@ -556,6 +556,9 @@ class ComparedOption(msgspec.Struct, frozen=True, kw_only=True):
     losers: str = ""
 
 
+DOING_NOTHING = ComparedOption(title="Do nothing.", gain_share=0.0, losers="The victims, as today")
+
+
 class Action(msgspec.Struct, frozen=True, kw_only=True):
     """One step of the plan.
 

@@ -283,9 +283,13 @@ class Store:
         The file is still opened and closed for each call.
         """
         with staging_connection(self.spill_directory, threads) as con:
-            clone = copy.copy(self)
-            clone._con = con
-            yield clone
+            yield self.through(con)
+
+    def through(self, con: DuckDBPyConnection) -> "Store":
+        """Return a `Store` for the same file whose calls use a connection, as if each got it as `prepared`."""
+        clone = copy.copy(self)
+        clone._con = con
+        return clone
 
     def _transact(
         self, prepared: DuckDBPyConnection | None, work: Callable[[DuckDBPyConnection], T], *, read_only: bool

@@ -5,7 +5,7 @@ from typing import Final
 
 from duckdb import DuckDBPyConnection
 
-from featurestore.schemas import FACTORS
+from featurestore.factor_columns import FACTORS
 
 OF_ACTIVE_MODEL: Final = "SEMI JOIN (FROM models WHERE active) AS m USING (model, cluster)"
 

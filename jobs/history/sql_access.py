@@ -1,11 +1,13 @@
 """``colocate sql`` and ``colocate export duckdb``, which work on a copy of the views for analysts."""
 
+import json
 import re
 import tempfile
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import duckdb
 from duckdb import DuckDBPyConnection, DuckDBPyRelation
@@ -49,7 +51,10 @@ def open_query(store: Store, query: str, span: Period = ALL_TIME) -> Iterator[Du
         with _open_copy(store, ":memory:") as con:
             names = _find_views(con, query)
             for name in names or VIEW_NAMES:  # A query that names no view may list them.
-                _copy_view(store, name, con, span if names else None)
+                _create_table(store, name, con)
+            columns = _find_columns(con, query)
+            for name in names:
+                _copy_rows(store, name, con, span, columns.get(name))
             con.execute("USE copy")
             result = con.sql(query)
             yield None if result is None else _cast_to_plain_types(result)
@@ -90,7 +95,10 @@ def export_duckdb(store: Store, path: Path, span: Period = ALL_TIME) -> dict[str
         with tempfile.TemporaryDirectory(prefix=".export-", dir=path.parent) as directory:
             temporary = Path(directory, "views.duckdb").absolute()
             with _open_copy(store, str(temporary)) as con:
-                counts = {name: _copy_view(store, name, con, span) for name in VIEW_NAMES}
+                counts = {}
+                for name in VIEW_NAMES:
+                    _create_table(store, name, con)
+                    counts[name] = _copy_rows(store, name, con, span)
                 con.execute("CHECKPOINT copy")
             temporary.replace(path)
     except OSError as error:
@@ -122,25 +130,64 @@ def _find_views(con: DuckDBPyConnection, query: str) -> list[str]:
     return [name for name in VIEW_NAMES if name in words]
 
 
-def _copy_view(store: Store, name: str, con: DuckDBPyConnection, span: Period | None) -> int:
-    """Copy a view to a table of the database ``copy``, and return its number of rows. No `span` leaves it empty."""
-    clusters = analyst_views.list_clusters(store, name) if span and name in HISTORIES else []
+def _find_columns(con: DuckDBPyConnection, query: str) -> dict[str, set[str]]:
+    """Return the columns that a single SELECT reads from the tables of ``copy``, according to DuckDB's plan.
+
+    All columns of a table that is missing from the result may be needed.
+    """
+    columns = defaultdict(set)
+
+    def add_scan(node: dict[str, Any]) -> None:
+        if "Table" in node and "Projections" in node:  # That is a list, or the text of a single column.
+            columns[node["Table"].rpartition(".")[2]].update(re.findall(r"\w+", str(node["Projections"])))
+
+    if [statement.type for statement in con.extract_statements(query)] != [duckdb.StatementType.SELECT]:
+        return {}
+    # The other optimizers would draw conclusions from the empty tables, or move columns into filters.
+    query_others = "SELECT string_agg(name) FROM duckdb_optimizers() WHERE name <> 'unused_columns'"
+    [[others]] = con.execute(query_others).fetchall()
+    con.execute(f"USE copy; SET disabled_optimizers = '{others}'")
+    try:
+        [[_, plan]] = con.execute(f"EXPLAIN (FORMAT json) {query}").fetchall()
+    except duckdb.Error:  # The query itself reports its errors.
+        return {}
+    finally:
+        con.execute("USE memory; RESET disabled_optimizers")
+    json.loads(plan, object_hook=add_scan)
+    return dict(columns)
+
+
+def _create_table(store: Store, name: str, con: DuckDBPyConnection) -> None:
+    """Create an empty table for a view in the database ``copy``."""
     if name in VIEWS:
-
-        def execute(statement: str, *values: object) -> None:
-            store.read(lambda _: con.execute(statement, values).fetchall(), prepared=con)
-
-        is_whole = span and name not in HISTORIES
-        execute(f"CREATE TABLE copy.{name} AS FROM ({VIEWS[name]}) {'' if is_whole else 'LIMIT 0'}")
-        for cluster in clusters:
-            for part in analyst_views.list_parts(store, name, cluster, span or ALL_TIME):
-                execute(f"INSERT INTO copy.{name} {analyst_views.select_part(name)}", cluster, part.since, part.until)
+        _execute(store, con, f"CREATE TABLE copy.{name} AS FROM ({VIEWS[name]}) LIMIT 0")
     else:
         from featurestore.store import view_reader  # It takes longer to import than most queries take to run.
 
         con.from_arrow(view_reader.read_no_rows(store, name)).create(f"copy.{name}")
-        for cluster in clusters:
-            for rows in view_reader.read_history(store, name, cluster, span or ALL_TIME):
+
+
+def _execute(store: Store, con: DuckDBPyConnection, statement: str, *values: object) -> None:
+    store.read(lambda _: con.execute(statement, values).fetchall(), prepared=con)
+
+
+def _copy_rows(
+    store: Store, name: str, con: DuckDBPyConnection, span: Period, columns: Collection[str] | None = None
+) -> int:
+    """Fill a view's table, and return its number of rows. A long history may get only the values of `columns`."""
+    if name not in HISTORIES:
+        _execute(store, con, f"INSERT INTO copy.{name} FROM ({VIEWS[name]})")
+    elif name in VIEWS:
+        selected = "*" if columns is None else f"COLUMNS(lambda name: name IN {['cluster', *columns]})"
+        statement = f"INSERT INTO copy.{name} BY NAME SELECT {selected} {analyst_views.select_part(name)}"
+        for cluster in analyst_views.list_clusters(store.through(con), name):
+            for part in analyst_views.list_parts(store.through(con), name, cluster, span):
+                _execute(store, con, statement, cluster, part.since, part.until)
+    else:
+        from featurestore.store import view_reader
+
+        for cluster in analyst_views.list_clusters(store, name):
+            for rows in view_reader.read_history(store, name, cluster, span):
                 con.from_arrow(rows).insert_into(f"copy.{name}")
     [[count]] = con.execute(f"SELECT count(*) FROM copy.{name}").fetchall()
     return int(count)

@@ -31,7 +31,7 @@ _MISFIRE_GRACE_TIME = timedelta(hours=1)
 
 #: What every collection needs. The modules of training would double the memory, and it runs rarely.
 _COLLECTION_IMPORTS = (
-    "colocation_advisor.cli.main",
+    "colocation_advisor.cli.collect",
     "jobs.history.collect",
     "jobs.trial.guardrail",
     "pipeline.clients.kubeconfig",

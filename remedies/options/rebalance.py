@@ -14,14 +14,13 @@ from typing import Final, NamedTuple
 import numpy as np
 from msgspec import structs
 
-from featurestore.records.finding_parts import ActionKind, Change, ComparedOption
+from featurestore.records.finding_parts import DOING_NOTHING, ActionKind, Change, ComparedOption
 from featurestore.records.findings import Crowding, Finding, NoisyNeighbour, OvercommittedNode
 from featurestore.records.incidents import ResourceKind
 from featurestore.records.load_curves import follows_load
 from pipeline.formats import format_number, format_share
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Node
-from remedies.comparison import DOING_NOTHING
 from remedies.drafts import Draft, Option
 from remedies.edits import require_order
 from remedies.inputs.cluster_load import ClusterLoad

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 import typer
 
-from colocation_advisor.cli.main import app, main
+from colocation_advisor.cli.main import create_app, main
 from tests.support.documented_commands import COMMANDS, DOCUMENTED, ROOT, split_command
 from tests.support.fake_cluster import FakeCluster, fake_cluster
 from tools.docgen.commands import OUTPUT_FIELDS
@@ -37,7 +37,7 @@ PLACEHOLDERS = {
 def test_documented_command_parses(page: str, words: list[str]) -> None:
     name, arguments = split_command(words)
     if not name:
-        options = {option for item in typer.main.get_command(app).params for option in item.opts}
+        options = {option for item in typer.main.get_command(create_app()).params for option in item.opts}
         assert words[0] in options, f"{page}: no such command"
         return
     COMMANDS[name].make_context(name, [PLACEHOLDERS.get(item, item) for item in arguments])

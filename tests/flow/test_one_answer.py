@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from benchmarks.histories.cluster import HOG, HOUR, MINUTE, WEB, SketchedCluster, to_time
 from benchmarks.histories.product import connect
 from colocation_advisor import analyze, scan
-from colocation_advisor.cli.main import app
+from colocation_advisor.cli.main import create_app
 from colocation_advisor.demo import service_scan
 from colocation_advisor.scanner.options import ScanOptions
 from interference.registry.snapshot_file import load_snapshot
@@ -46,7 +46,7 @@ def cluster() -> Iterator[ScanOptions]:
 
 
 def colocate(*arguments: object) -> str:
-    result = CliRunner().invoke(app, [str(argument) for argument in arguments], catch_exceptions=False)
+    result = CliRunner().invoke(create_app(), [str(argument) for argument in arguments], catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return result.stdout
 

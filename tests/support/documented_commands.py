@@ -8,12 +8,12 @@ from pathlib import Path
 import typer
 
 from colocation_advisor.cli.help_examples import walk_commands
-from colocation_advisor.cli.main import app
+from colocation_advisor.cli.main import create_app
 from tools.docgen.__main__ import PAGES as GENERATED
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", *sorted(page for page in (ROOT / "docs").rglob("*.md") if page.name not in GENERATED)]
-COMMANDS = dict(walk_commands(typer.main.get_command(app)))
+COMMANDS = dict(walk_commands(typer.main.get_command(create_app())))
 #: Global options, which precede the command name.
 ROOT_OPTIONS = {"-v", "--verbose"}
 

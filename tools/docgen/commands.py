@@ -11,7 +11,7 @@ import typer
 from colocation_advisor.cli import export, trial
 from colocation_advisor.cli.help_examples import EXAMPLES, walk_commands
 from colocation_advisor.cli.help_layout import describe_parameter
-from colocation_advisor.cli.main import app
+from colocation_advisor.cli.main import create_app
 from colocation_advisor.cli.regions import REQUEST_COLUMNS
 from colocation_advisor.doctor.check_result import CheckResult
 from colocation_advisor.report.tables import DECISION_SCHEMA, TABLE_SPECS
@@ -151,7 +151,7 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
 
 def markdown() -> str:
     """Return the command reference as Markdown."""
-    commands = sorted(walk_commands(typer.main.get_command(app)))
+    commands = sorted(walk_commands(typer.main.get_command(create_app())))
     connection = [row for row in _list_parameters(dict(commands)["doctor"]) if not row[0].startswith("-o,")]
     counts = Counter(row for _, command in commands for row in _list_parameters(command))
     common = [row for row, count in counts.items() if count >= _MIN_SHARING_COMMANDS]

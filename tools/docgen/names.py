@@ -18,7 +18,7 @@ import yaml
 import colocation_advisor
 from colocation_advisor.cli.help_examples import walk_commands
 from colocation_advisor.cli.help_layout import describe_parameter
-from colocation_advisor.cli.main import app
+from colocation_advisor.cli.main import create_app
 from colocation_advisor.server.ui.routes import PAGES
 from featurestore.records.findings import Finding
 from featurestore.store.database import Store
@@ -86,7 +86,7 @@ def update_record() -> None:
 
 
 def _list_commands() -> _Groups:
-    root = typer.main.get_command(app)
+    root = typer.main.get_command(create_app())
     for name, command in [("colocate", root), *walk_commands(root)]:
         yield "commands", [name]
         for parameter in command.params:

@@ -13,11 +13,12 @@ import typer
 
 from colocation_advisor.cli import main
 from colocation_advisor.cli.help_examples import EXAMPLES, walk_commands
-from colocation_advisor.cli.main import app
+from colocation_advisor.cli.main import create_app
+from featurestore.store.database import Store
 from interference.registry.snapshot_file import write_snapshot
 from tests.support.sample_findings import build_snapshot
 
-COMMANDS = dict(walk_commands(typer.main.get_command(app)))
+COMMANDS = dict(walk_commands(typer.main.get_command(create_app())))
 
 #: Modules that are slow to import.
 HEAVY = {
@@ -45,6 +46,13 @@ def narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     yield
 
 
+def test_each_command_is_found_without_the_other_modules() -> None:
+    for name in {words.split()[0] for words, command in COMMANDS.items() if not command.hidden}:
+        loaded = typer.main.get_command(create_app(name)).commands
+        assert name in loaded
+        assert len(loaded) <= 5, name
+
+
 def test_help_imports_no_heavy_module() -> None:
     program = (
         "import sys, io\nfrom contextlib import redirect_stdout\nfrom colocation_advisor.cli import main\n"
@@ -63,7 +71,7 @@ def test_reading_results_imports_no_estimator_and_no_api_client(tmp_path: Path) 
     program = (
         "import sys\nfrom colocation_advisor.cli import main\n"
         "assert main(['findings', '--cluster', 'c1']) == main(['nodes', '--cluster', 'c1']) == 0\n"
-        "print(sorted({'kubernetes', 'httpx', 'numba', 'scipy', 'sklearn'} & set(sys.modules)))\n"
+        "print(sorted({'kubernetes', 'httpx', 'duckdb', 'numba', 'scipy', 'sklearn'} & set(sys.modules)))\n"
     )
     result = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=True)
     assert result.stdout.splitlines()[-1] == "[]"
@@ -76,6 +84,17 @@ def test_listing_a_table_imports_neither_pandas_nor_duckdb(command: str, tmp_pat
     program = (
         f"import sys\nfrom colocation_advisor.cli import main\nassert main({command.split()!r}) == 0\n"
         "print(sorted({'pandas', 'duckdb'} & set(sys.modules)))\n"
+    )
+    result = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert result.stdout.splitlines()[-1] == "[]"
+
+
+@pytest.mark.slow
+def test_a_query_of_the_history_imports_no_numerical_library(tmp_path: Path) -> None:
+    Store(tmp_path / "colocation.duckdb").read(lambda con: None)
+    program = (
+        "import sys\nfrom colocation_advisor.cli import main\nassert main(['sql', 'FROM activations']) == 0\n"
+        "print(sorted({'numpy', 'pyarrow'} & set(sys.modules)))\n"
     )
     result = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=True)
     assert result.stdout.splitlines()[-1] == "[]"

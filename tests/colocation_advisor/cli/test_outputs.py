@@ -8,12 +8,12 @@ import yaml
 
 from colocation_advisor.cli.help_examples import walk_commands
 from colocation_advisor.cli.learn import _format_counts
-from colocation_advisor.cli.main import app, main
+from colocation_advisor.cli.main import create_app, main
 from colocation_advisor.cli.output import Format, render_rows
 from tools.docgen import commands as docgen_commands
 from tools.docgen.commands import OUTPUT_FIELDS, WITHOUT_OUTPUT
 
-COMMANDS = dict(walk_commands(typer.main.get_command(app)))
+COMMANDS = dict(walk_commands(typer.main.get_command(create_app())))
 
 
 def test_every_command_has_json_output_or_a_reason() -> None:

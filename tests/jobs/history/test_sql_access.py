@@ -7,6 +7,7 @@ import sys
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 
+import duckdb
 import pytest
 
 from colocation_advisor.cli import main
@@ -119,6 +120,34 @@ def test_only_the_views_that_a_query_reads_are_copied(store, monkeypatch, query,
     monkeypatch.setattr(analyst_views, "list_clusters", lambda _, name: copied.add(name) or [])
     with open_query(store, query):
         assert copied == expected
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "SELECT count(*) FROM windows",
+        "SELECT pod, max(requests) FROM windows WHERE cpu_cores > 0.1 GROUP BY ALL ORDER BY min(node), 1;",
+        "SELECT w::VARCHAR FROM windows AS w ORDER BY 1 LIMIT 2",
+        "SELECT max(#4), count(COLUMNS('cpu.*')) FROM windows",
+        "SELECT count(*) FROM windows NATURAL JOIN (SELECT min(pod) AS pod FROM windows)",
+        "SELECT max(d) FROM query_table('windows') AS t(a, b, c, d)",
+        "SELECT count(*) FROM windows AS a WHERE EXISTS (FROM windows AS b WHERE b.requests > a.cpu_cores)",
+        "SELECT count(*) FROM (SELECT DISTINCT * EXCLUDE (time) FROM windows)",
+        "FROM (PIVOT (SELECT node, pod FROM windows) ON node USING count(*)) ORDER BY pod",
+        "SET threads = 1; SELECT max(pod) FROM windows",
+    ],
+)
+def test_a_query_gets_every_column_that_it_reads(store, tmp_path, query):
+    export_duckdb(store, tmp_path / "whole.duckdb")
+    with duckdb.connect(tmp_path / "whole.duckdb") as con, open_query(store, query) as result:
+        con.execute("SET TimeZone = 'UTC'")
+        assert result.fetchall() == con.execute(query).fetchall()
+
+
+def test_the_other_columns_are_not_copied(store):
+    with open_query(store, "SELECT count(pod) FROM windows") as result:
+        counts = result.query("unused", "SELECT count(pod), count(node) FROM windows")
+        assert counts.fetchall() == [(N_WINDOWS, 0)]
 
 
 def test_csv_is_the_same_whether_duckdb_or_python_writes_it(store, capsys):
