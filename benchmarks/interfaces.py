@@ -2,13 +2,18 @@
 
 The usual input has 20,000 activations, and six hours of windows of 32 pods on 4 nodes. The large one has ten times
 the activations, pods and nodes. Each row is compared with a baseline from the same run, which its note names.
-A command or function runs in a new process. A route is requested once from a running server, so no cache answers it.
-The benchmarks ``scan``, ``cycle`` and ``webhook`` measure the interfaces that need a cluster.
+A command or function runs in a new process. A route's value is the median of five requests after its first, which
+also pays for imports and for what the server computes once for each snapshot.
+
+The benchmarks ``scan``, ``cycle``, ``webhook``, ``trial`` and ``regions`` measure the interfaces that need a cluster.
+The routes that only store or return one object, such as a hardware intent, are left out.
 """
 
 import json
 import os
+import re
 import shlex
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -17,6 +22,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+import duckdb
 import httpx
 import numpy as np
 import pandas as pd
@@ -29,6 +35,7 @@ from benchmarks.simulation import cluster
 
 SEED = 139
 MAX_GROWTH = 13
+MAX_UNCHANGED_SHARE = 0.35
 _EXAMPLES = Path(__file__).parents[1] / "examples"
 _START_MS = 1_767_571_200_000
 _SERVICE = "shop/deployment/web-0"
@@ -46,24 +53,32 @@ _BASELINES = {
     "Arrow reads": "import pyarrow; pyarrow.memory_map('s.snapshot').read()",
     "pandas reads": "import pandas; pandas.read_csv('w.csv')",
 }
+_INTENTS = "-f examples/hardware-intents/intents.yaml --cluster edge --nodes examples/hardware-intents/edge.yaml"
 #: The commands in the order in which they run, each with its baseline.
-_COMMANDS = {
+COMMANDS = {
     "import activations a.csv --cluster c": "DuckDB loads",
     "import windows w.csv --cluster c": "DuckDB loads",
     "import placements p.csv --cluster c": "DuckDB loads",
     "import nodes nodes.json --cluster c": "DuckDB loads",
+    "import profiles examples/imports/profiles.csv --cluster c": "DuckDB loads",
+    "import invoker-logs examples/imports/invoker.log --cluster c": "DuckDB loads",
     "learn --full": "DuckDB copies",
     "learn": "DuckDB counts",
     "sql 'FROM activations' -o csv": "DuckDB copies",
     "export parquet export": "DuckDB copies",
+    "export duckdb views.duckdb": "DuckDB copies",
     "store backup backup.tar": "DuckDB copies",
-    **dict.fromkeys(("sql 'SELECT count(*) FROM activations'", "decisions", "trial status"), "DuckDB counts"),
+    "store restore backup.tar": "DuckDB copies",
+    **dict.fromkeys(
+        ("sql 'SELECT count(*) FROM activations'", "learn --list", "decisions", "trial status"), "DuckDB counts"
+    ),
     **dict.fromkeys(
         (
-            *("findings", "findings -o json", "findings --html report.html", "workloads", "interference", "nodes"),
-            "interference guest/f000 guest/f001",
+            *("findings", "findings -o json", "findings --html report.html", f"findings --workload {_SERVICE}"),
+            *("workloads", "interference", "interference guest/f000 guest/f001", "nodes"),
             "recommend -f examples/release/release.yaml",
             "hpa place -f examples/hardware-intents/intents.yaml --cluster edge --nodes nodes.json",
+            f"hpa apply {_INTENTS} -m examples/hardware-intents/manifests.yaml",
             "streams plan -f examples/host-constraints/job.yaml --nodes nodes.json",
             "disks plan -f examples/disks/web.yaml --state examples/disks/state",
         ),
@@ -71,44 +86,82 @@ _COMMANDS = {
     ),
 }
 _WINDOWS = "pd.read_csv('w.csv')"
-_FUNCTIONS = {
+_ACTIVATIONS = "pd.read_csv('a.csv').dropna(subset='node')"
+FUNCTIONS = {
     "analyze": f"analyze({_WINDOWS})",
     "NoisyNeighbourModel.fit": f"NoisyNeighbourModel().fit({_WINDOWS})",
-    "FunctionInterferenceModel.fit": "FunctionInterferenceModel().fit(pd.read_csv('a.csv').dropna(subset='node'))",
+    "FunctionInterferenceModel.fit": f"FunctionInterferenceModel().fit({_ACTIVATIONS})",
+    "InterferenceClassifier.fit": f"InterferenceClassifier().fit((w := {_WINDOWS})[['cpu_cores']], w.requests > 0)",
     "recommend": "recommend('examples/affinity/pod.yaml')",
     "FeatureStore.read": "FeatureStore().read('activations')",
-}
-_ROUTES = (
-    *(f"/v1/{name}" for name in ("findings", "interference", "workloads", "functions", "nodes", "regions")),
-    *(
-        f"/v1/{name}"
-        for name in ("decisions", "sources", "trials", "evidence?victim=guest/f000&aggressor=guest/f001")
+    "FeatureStore.add_features": (
+        f"FeatureStore().add_features({_ACTIVATIONS}[['function', 'node']].assign(time=pd.Timestamp.now('UTC')))"
     ),
-    *(f"/v1/pages/{name}" for name in ("overview", "workloads", f"workload?name={_SERVICE}", "nodes")),
-    *(f"/v1/pages/{name}" for name in ("node?name=node0", "placement", "requirements", "health", "api")),
-    *("/metrics", "/openapi.json"),
-)
+}
+_PAIR = "victim=guest/f000&aggressor=guest/f001"
+_OPENS_STORE = "DuckDB opens"
+#: The routes, each with its baseline. ``{problem}`` stands for the worst problem.
+ROUTES = {
+    "/v1/pages/overview": _OPENS_STORE,  # As for a user, it comes first and rates the findings for all pages.
+    **{
+        f"/v1/{name}": "/healthz"
+        for name in (
+            *("findings", "interference", "workloads", "functions", "nodes", "regions", "sources", "trials"),
+            *("recommendations", "disk-plans", "replication/snapshot", "replication/control"),
+            *("pages/workloads", "pages/recommendations", "pages/requirements", "pages/health", "pages/api"),
+        )
+    },
+    **{
+        f"/v1/{name}": _OPENS_STORE
+        for name in (
+            *("decisions", f"evidence?{_PAIR}", "pages/problem?name={problem}"),
+            *(f"pages/workload?name={_SERVICE}", f"pages/pair?{_PAIR}", "pages/nodes", "pages/node?name=node0"),
+            "pages/placement",
+        )
+    },
+    **dict.fromkeys(("/metrics", "/openapi.json"), "/healthz"),
+}
+_BODIES = {
+    "/v1/recommendations": "release/release.yaml",
+    "/v1/pages/recommendations": "release/release.yaml",
+    "/v1/disk-plans": "disks/web.yaml",
+}
+_REPEATS = 5
 
 
 class Cost(NamedTuple):
-    """The resources of one run."""
+    """The resources of one run. Only a route has the CPU time of a first request."""
 
     cpu_s: float
     peak_mib: float
+    first_cpu_s: float = 0.0
 
 
 def run(scale: float = 1.0) -> list[Figure]:
-    """Measure every interface once on each input."""
-    usual, large = (_measure_size(scale, factor) for factor in (1, 10))
+    """Measure every interface on each input."""
+    usual, large = (measure_size(scale, factor) for factor in (1, 10))
     figures = []
+    growths = {}
     for name, (cost, baseline, baseline_name) in usual.items():
         grown = large[name][0]
-        growth = max(grown.cpu_s / cost.cpu_s, grown.peak_mib / cost.peak_mib)
-        note = f"{cost.peak_mib:.0f} MiB; large: {grown.cpu_s:.2g} s, {grown.peak_mib:.0f} MiB; {baseline_name}"
-        ratio = cost.cpu_s / baseline.cpu_s
-        goal = f"large <= {MAX_GROWTH} x"
-        figures.append(Figure(name, cost.cpu_s, "s", baseline.cpu_s, ratio, None, goal, growth <= MAX_GROWTH, note))
-    return figures
+        growths[name] = max(after / before for before, after in zip(cost, grown, strict=True) if before)
+        first = f"first: {cost.first_cpu_s:.2g} s; " if cost.first_cpu_s else ""
+        note = (
+            f"{cost.peak_mib:.0f} MiB; {first}large: {grown.cpu_s:.2g} s, {grown.peak_mib:.0f} MiB; {baseline_name}"
+        )
+        value, floor = (float(f"{each.cpu_s:.2g}") for each in (cost, baseline))
+        figures.append(Figure(name, value, "s", floor, cost.cpu_s / baseline.cpu_s, note=note))
+    worst = max(growths, key=growths.__getitem__)
+    share = max(size["`learn`"][0].cpu_s / size["`learn --full`"][0].cpu_s for size in (usual, large))
+    return [
+        _compare("largest growth for ten times the input", growths[worst], MAX_GROWTH, worst),
+        _compare("`learn` without new data, over `learn --full`", share, MAX_UNCHANGED_SHARE, "the worse input"),
+        *figures,
+    ]
+
+
+def _compare(name: str, value: float, limit: float, note: str) -> Figure:
+    return Figure(name, round(value, 2), "", goal=f"at most {limit}", met=value <= limit, note=note)
 
 
 def write_input(directory: Path, n_activations: int, n_nodes: int) -> None:
@@ -140,23 +193,31 @@ def write_input(directory: Path, n_activations: int, n_nodes: int) -> None:
     (directory / "examples").symlink_to(_EXAMPLES)
 
 
-def _measure_size(scale: float, factor: int) -> dict[str, tuple[Cost, Cost, str]]:
+def measure_size(scale: float, factor: int) -> dict[str, tuple[Cost, Cost, str]]:
     """Return the cost of each interface, and the cost and name of its baseline."""
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         write_input(directory, factor * round(20_000 * scale), factor * max(2, round(4 * scale)))
         costs = {
-            f"`{command}`": (_run(directory, "-m", "colocation_advisor.cli", *shlex.split(command)), baseline)
-            for command, baseline in _COMMANDS.items()
+            _name_command(command): (_run(directory, "-m", "colocation_advisor.cli", *shlex.split(command)), baseline)
+            for command, baseline in COMMANDS.items()
         }
-        for function, call in _FUNCTIONS.items():
+        for function, call in FUNCTIONS.items():
             program = f"import pandas as pd, colocation_advisor; colocation_advisor.{call}"
             costs[f"Python `{function}`"] = (_run(directory, "-c", program), "pandas reads")
         baselines = {baseline: _run(directory, "-c", program) for baseline, program in _BASELINES.items()}
+        baselines[_OPENS_STORE] = _open_store(directory)
         routes = dict(_request_routes(directory))
     baselines["/healthz"] = routes.pop("/healthz")
-    costs |= {f"`{route}`": (cost, "/healthz") for route, cost in routes.items()}
+    costs |= {f"`{route}`": (cost, ROUTES[route]) for route, cost in routes.items()}
     return {row: (cost, baselines[baseline], baseline) for row, (cost, baseline) in costs.items()}
+
+
+def _name_command(command: str) -> str:
+    """Leave out the input files and the cluster."""
+    return (
+        "`" + re.sub(r"( -f| -m| --nodes| --state)? (examples/\S+|\w+\.(csv|json))| --cluster \w+", "", command) + "`"
+    )
 
 
 def _run(directory: Path, *arguments: str) -> Cost:
@@ -171,13 +232,32 @@ def _run(directory: Path, *arguments: str) -> Cost:
 
 
 def _request_routes(directory: Path) -> Iterator[tuple[str, Cost]]:
-    release = (_EXAMPLES / "release" / "release.yaml").read_bytes()
+    with duckdb.connect(directory / "s.duckdb", read_only=True) as con:
+        [[problem]] = con.execute("SELECT id FROM problems ORDER BY rank LIMIT 1").fetchall()
     with start_server(directory / "colocate.toml") as server, httpx.Client(timeout=120, trust_env=False) as client:
         server.wait_until_idle()
         clock = ~server.pid << 3 | 2  # Linux's ID of a process's CPU clock, which is finer than /proc
-        for route in ("/healthz", "/healthz", *_ROUTES, "/v1/recommendations"):
-            url = f"http://127.0.0.1:{server.port}{route}"
+
+        def request(route: str) -> float:
+            url = f"http://127.0.0.1:{server.port}{route.format(problem=problem)}"
+            body = (_EXAMPLES / _BODIES[route]).read_bytes() if route in _BODIES else None
             before = time.clock_gettime(clock)
-            response = client.post(url, content=release) if route == "/v1/recommendations" else client.get(url)
-            response.raise_for_status()
-            yield route, Cost(time.clock_gettime(clock) - before, read_memory_mib("VmHWM", server.pid))
+            client.request("POST" if body else "GET", url, content=body).raise_for_status()
+            return time.clock_gettime(clock) - before
+
+        for route in ("/healthz", *ROUTES):
+            first, *later = (request(route) for _ in range(1 + _REPEATS))
+            yield route, Cost(statistics.median(later), read_memory_mib("VmHWM", server.pid), first)
+
+
+def _open_store(directory: Path) -> Cost:
+    """Measure how long a running process needs to open the store and count the windows."""
+    times = []
+    with duckdb.connect() as con:
+        for _ in range(_REPEATS):
+            before = time.process_time()
+            con.execute("ATTACH ? AS store (READ_ONLY)", [str(directory / "s.duckdb")])
+            con.execute("SELECT count(*) FROM store.windows").fetchall()
+            con.execute("DETACH store")
+            times.append(time.process_time() - before)
+    return Cost(statistics.median(times), 0.0)

@@ -297,6 +297,7 @@ class Snapshot:
         learning: Model metrics by cluster: ``drift`` by function, and in ``full_nodes`` the expected slowdown on
             each node that is often full.
         alias_key: The secret behind the aliases of `diagnosis.team_access.namespaces`.
+        derived: Results that readers have computed from this snapshot alone. A changed copy starts without any.
     """
 
     version: str
@@ -307,6 +308,7 @@ class Snapshot:
     tables: Mapping[str, pa.Table]
     learning: Mapping[str, Mapping[str, Mapping[str, float]]] = field(default_factory=dict)
     alias_key: str = field(default="", repr=False, compare=False)
+    derived: dict[object, Any] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def __getitem__(self, table: str) -> pa.Table:
         return self.tables[table]

@@ -55,7 +55,7 @@ class Selection:
         from remedies.delivery.commands import remove_kubeconfig
 
         period = self.period
-        findings = published.read_findings(self.snapshot, self.cluster, period, with_neighbours=with_neighbours)
+        findings = self._read_published(with_neighbours=with_neighbours)
         if self.namespace:  # See `select_namespace`.
             saved = published.read_plan(self.snapshot, self.cluster) or Findings()
             findings = add_problems(findings.with_causes(saved.all_causes))
@@ -67,6 +67,16 @@ class Selection:
             findings = replace(findings, gaps=[(period.since, period.until)])
         risks = [replace(risk, action=risk.action and remove_kubeconfig(risk.action)) for risk in findings.risks]
         return replace(findings, plan=list(map(remove_kubeconfig, findings.plan)), risks=risks, team_plans={})
+
+    def _read_published(self, *, with_neighbours: bool) -> Findings:
+        """Rate the usual period once for each snapshot, because that takes more than half the time of a page."""
+        key = ("findings", self.cluster, self.period, with_neighbours)
+        if (rated := self.snapshot.derived.get(key)) is not None:
+            return add_problems(rated)  # Their wording depends on the clock and on the reader's time zone.
+        findings = published.read_findings(self.snapshot, self.cluster, self.period, with_neighbours=with_neighbours)
+        if self.time_range is None:  # There is no end to the ranges that users can choose.
+            self.snapshot.derived[key] = findings
+        return findings
 
     def find_workload(self, name: str, parameter: str) -> str:
         """Return a selected workload's full name. Raise `BadInput` alike for unknown and for foreign ones."""

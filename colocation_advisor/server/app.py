@@ -10,6 +10,7 @@ from litestar.exceptions import HTTPException
 from litestar.handlers import BaseRouteHandler, HTTPRouteHandler
 from litestar.openapi import ResponseSpec
 
+from colocation_advisor.report.markup import to_html
 from colocation_advisor.server.api import session
 from colocation_advisor.server.auth import WEBHOOK_PATH, AuthMiddleware, AuthPolicy
 from colocation_advisor.server.middleware import RequestIdMiddleware, add_version_prefix
@@ -54,7 +55,11 @@ def create_app(
         sync_to_thread=True,
     )
     def get_reference() -> Response[str]:
-        return respond_with_html(render_reference(openapi_document()))
+        return respond_with_html(reference_page())
+
+    @cache
+    def reference_page() -> str:
+        return "".join(map(to_html, render_reference(openapi_document())))
 
     @cache
     def openapi_document() -> dict[str, Any]:

@@ -26,4 +26,6 @@ def _replace_non_finite(value: Any) -> Any:
 
 def escape_unprintable(text: str) -> str:
     """Escape line breaks and control characters, so that untrusted text prints as one harmless line."""
+    if text.isprintable():
+        return str(text)
     return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)

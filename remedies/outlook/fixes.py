@@ -4,10 +4,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.records.finding_parts import Action
 from featurestore.records.risks import Risk, RiskKind
+from featurestore.snapshot import iter_rows
 from pipeline.formats import format_cores
 from pipeline.records import POD_TEMPLATE_PATHS
 from remedies.model.cluster import Cluster, kind_of
@@ -201,13 +203,15 @@ def _avoid_nodes(turn: Turn, risks: Sequence[Risk], *, with_notes: bool) -> tupl
 def _build_terms(turn: Turn, risks: Sequence[Risk]) -> Iterator[PodTerm | PreferredNodeTerm]:
     """Prefer a term against the workload, which stays right when that workload moves."""
     policy = turn.member.evaluation.policy
-    selectors = read_table(turn.cluster, "selectors")
-    pods = read_table(turn.cluster, "placements")
+    is_source = pc.field("workload").isin(pa.array([risk.workload for risk in risks], pa.string()))
+    rows = iter_rows(read_table(turn.cluster, "selectors").filter(is_source))
+    selectors = {row["workload"]: row["selector"] for row in rows}
+    pods = iter_rows(read_table(turn.cluster, "placements").filter(is_source), ("workload", "node"))
+    present = {(pod["workload"], pod["node"]) for pod in pods}
     for risk in risks:
-        is_source = pc.field("workload") == risk.workload
-        selector = next(map(LabelSelector.parse, selectors.filter(is_source)["selector"].to_pylist()), None)
+        selector = LabelSelector.parse(selectors[risk.workload]) if risk.workload in selectors else None
         # Such a term has no effect between the runs of a CronJob, and none on a DaemonSet's nodes.
-        is_present = set(pods.filter(is_source)["node"].to_pylist()).issuperset(risk.nodes)
+        is_present = all((risk.workload, node) in present for node in risk.nodes)
         if selector and is_present and kind_of(risk.workload) != "DaemonSet":
             yield workload_term(risk.workload, selector, turn.replicas.namespace, _TERM_WEIGHT, policy)
         elif not uses_karpenter(turn.cluster.view.nodes) and len(risk.nodes) <= policy.max_named_nodes:

@@ -10,6 +10,7 @@ workload it is a note.
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
+from functools import cached_property
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -231,11 +232,19 @@ class NodeRisks:
                 note = f"Pods may share a node with {culprit}, whose harm to {victims} is not fixed."
                 yield self._classify(risk, problems, note)
 
+    @cached_property
+    def _nodes_by_culprit(self) -> Mapping[str, set[str]]:
+        """The nodes on which each culprit runs, or will run again."""
+        culprits = [culprit for problem in self._findings.problems for culprit in problem.culprits]
+        nodes = defaultdict(set)
+        for row in (*iter_rows(self._select_pods("workload", culprits), ("workload", "node")), *self._recurring):
+            nodes[row["workload"]].add(row["node"])
+        return nodes
+
     def _locate_culprit(self, culprit: str, problems: Sequence[OpenProblem], chosen: Sequence[str]) -> set[str]:
         nodes = set(chosen)
         if culprit != self.name:
-            nodes = set(self._select_pods("workload", [culprit])["node"].to_pylist())
-            nodes.update(row["node"] for row in self._recurring if row["workload"] == culprit)
+            nodes = set(self._nodes_by_culprit[culprit])
         if kind_of(culprit) == "DaemonSet":  # It runs everywhere, but what it does depends on the node.
             nodes &= {node for problem in problems for node in problem.nodes}
         return nodes

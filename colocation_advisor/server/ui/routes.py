@@ -133,10 +133,11 @@ def create_router(backend: Backend) -> Router:
     )
 
 
-def respond_with_html(content: Iterable[Element]) -> Response[str]:
+def respond_with_html(content: Iterable[Element] | str) -> Response[str]:
     """Return the content of a page, which no cache may keep."""
     headers = {**_HEADERS, "Cache-Control": "no-store"}
-    return Response("".join(map(to_html, content)), headers=headers, media_type=MediaType.HTML)
+    html = content if isinstance(content, str) else "".join(map(to_html, content))
+    return Response(html, headers=headers, media_type=MediaType.HTML)
 
 
 def _build_context(backend: Backend, request: HttpRequest, page: str, query: Mapping[str, str]) -> Context:

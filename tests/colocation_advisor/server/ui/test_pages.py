@@ -4,12 +4,14 @@ import re
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import timedelta
+from unittest.mock import Mock
 
 import httpx
 import msgspec
 import pytest
 
 from colocation_advisor.server.ui import overview
+from diagnosis.problems import published
 from diagnosis.problems.published import encode_plan, rank_model
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import Action, ActionKind, FindingState
@@ -39,6 +41,17 @@ def read_text(client: httpx.Client, path: str) -> str:
 def add_loss(monkeypatch: pytest.MonkeyPatch, *rows: dict) -> None:
     loss = table("hourly_loss", [*SNAPSHOT["hourly_loss"].to_pylist(), *rows])
     monkeypatch.setattr(BACKEND, "snapshot", replace(SNAPSHOT, tables={**SNAPSHOT.tables, "hourly_loss": loss}))
+
+
+def test_pages_rate_the_usual_period_once_for_each_snapshot(
+    client: httpx.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rate = Mock(wraps=published.add_harm)
+    monkeypatch.setattr(published, "add_harm", rate)
+    for n_snapshots in (1, 2):
+        monkeypatch.setattr(BACKEND, "snapshot", replace(SNAPSHOT))
+        assert read_text(client, "overview") == read_text(client, "overview")
+        assert rate.call_count == n_snapshots
 
 
 def test_total_is_the_request_time_of_the_last_day(client: httpx.Client, monkeypatch: pytest.MonkeyPatch) -> None:
