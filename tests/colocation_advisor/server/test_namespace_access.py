@@ -1,5 +1,6 @@
 """Access with one RoleBinding, sessions, and time ranges."""
 
+import dataclasses
 import html
 import http.client
 import re
@@ -9,6 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import httpx
+import pyarrow as pa
 import pytest
 from msgspec.structs import replace
 
@@ -29,14 +31,16 @@ from diagnosis.team_access.namespaces import Namespace, restrict_snapshot
 from featurestore.records.finding_parts import Action, ActionKind, Change
 from featurestore.records.findings import Findings
 from featurestore.records.incidents import HarmKind, Incident, IncidentVictim
+from featurestore.records.interference_classes import CLASS_SCORES, PREDICTED_COUNTS
+from featurestore.snapshot import TABLES, Snapshot
 from featurestore.store.database import Store
 from tests.support import team_cluster
 from tests.support.metrics import list_alert_labels
 from tests.support.sample_findings import UNTIL, WEB, loss_row, pair
 from tests.support.sample_incidents import build_kill, incident_row
 from tests.support.service import FakeBackend, serve_app
-from tests.support.snapshots import snapshot
-from tests.support.team_cluster import CRON, HOG, SECRET, review
+from tests.support.snapshots import snapshot, table
+from tests.support.team_cluster import CRON, FUNCTION, HOG, SECRET, review
 
 ADMIN = {"Authorization": "Bearer admin"}
 NOBODY = {"Authorization": ""}
@@ -128,6 +132,55 @@ def test_foreign_usage_has_no_effect_on_a_teams_map_and_usage_plots(client: http
             assert text in client.get(path).text
             assert other.get(path).text == client.get(path).text
             assert other.get(path, headers=ADMIN).text != client.get(path, headers=ADMIN).text
+
+
+def build_features(amount: int, interference_class: str) -> Snapshot:
+    """Put `amount` into every number that the snapshot has about foreign workloads, nodes and the classifier."""
+    model = team_cluster.build_snapshot()
+    tables = dict(model.tables)
+    foreign = {"cluster": "c1", "node": "n1", "node_type": "", "namespace": "secret-a", "pod": "secret-pod"}
+    foreign |= {"interference_class": interference_class, "class_source": "imported"}
+    own = {"cluster": "c1", "workload": WEB, "assessed": True, "cpu_cores": 0.123}
+    own |= {"interference_class": "sensitive", "class_source": "measured"}
+    for name in TABLES.keys() - {"pairs", "window_pairs", "pair_plots", "plans", "hourly_loss", "incidents"}:
+        numbers = {field.name: amount for field in TABLES[name] if pa.types.is_floating(field.type)}
+        numbers |= {field.name: amount for field in TABLES[name] if pa.types.is_integer(field.type)}
+        if name not in ("node_causes", "function_origins", "workload_assessments"):
+            rows = [numbers | foreign | {"workload": each, "function": FUNCTION} for each in (HOG, FUNCTION)]
+            tables[name] = table(name, [*rows, own] if name == "workload_summaries" else rows)
+    scores = {"noisy/accuracy": amount / 10, "noisy/examples": amount, "noisy/has_skill": 1.0}
+    scores |= {f"noisy/{column}": amount / 10 for column in (*CLASS_SCORES, *PREDICTED_COUNTS.values())}
+    return dataclasses.replace(model, tables=tables, learning={"c1": {"classifier": scores}})
+
+
+@pytest.mark.slow
+def test_foreign_features_have_no_effect_on_anything_that_a_team_reads(tmp_path: Path) -> None:
+    auth = AuthPolicy(reviewer=AccessReviewer(SimpleNamespace(send=review)))
+    store = team_cluster.write_store(tmp_path)
+    first, second = (
+        FakeBackend(build_features(*features)).app(auth=auth, served="c1", store=store)
+        for features in ((3, "noisy"), (7, "neutral"))
+    )
+    with serve_app(first) as one, serve_app(second) as other, httpx.Client(timeout=60) as client:
+
+        def read(path: str, token: str) -> list[str]:
+            responses = (client.get(url + path, headers={"Authorization": f"Bearer {token}"}) for url in (one, other))
+            return [html.unescape(response.raise_for_status().text) for response in responses]
+
+        paths = [path for path in sorted(NAMESPACE_PATHS) if "/pages/" not in path]
+        paths += ["/v1/workloads?format=csv", "/v1/functions?format=csv"]
+        paths += [f"/v1/pages/{page}" for page in ("overview", "workloads", "nodes")]
+        for path in paths:
+            text, other_text = read(path, "team")
+            assert text == other_text, path
+            links = {f"/v1/pages/{link}" for link in re.findall('href="([^"#]+)"', text) if "sort=" not in link}
+            paths += sorted(links - set(paths))
+        assert {httpx.URL(path).path for path in paths} == NAMESPACE_PATHS
+        assert "0.123" in read("/v1/workloads", "team")[0]
+        assert "Confusion matrix" in read("/v1/pages/workloads", "admin")[0]
+        for path in ("/v1/workloads", "/v1/functions", "/v1/pages/workloads", "/v1/pages/nodes"):
+            assert len(set(read(path, "admin"))) == 2, path
+        assert client.get(f"{one}/metrics", headers={"Authorization": "Bearer team"}).status_code == 403
 
 
 def test_a_team_sees_only_relative_harm_to_a_foreign_victim(client: httpx.Client) -> None:
