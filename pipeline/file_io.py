@@ -2,13 +2,13 @@
 
 import gzip
 import json
+import math
 import os
 import select
-import stat
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from io import FileIO, TextIOWrapper
+from io import FileIO, RawIOBase, TextIOWrapper
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -59,18 +59,10 @@ def read_text(file: Path, max_bytes: int | None = None) -> str:
     Raises:
         BadInput: If the input is unreadable, too large or not text.
     """
-    # Without this flag, opening a named pipe waits for a writer forever. Windows neither has nor needs it.
-    non_blocking = getattr(os, "O_NONBLOCK", 0)
     try:
-        with FileIO(str(file), opener=lambda path, flags: os.open(path, flags | non_blocking)) as stream:
-            mode = os.fstat(stream.fileno()).st_mode
-            first = b""
-            if non_blocking:
-                if stat.S_ISFIFO(mode):
-                    first = _read_first_byte(file, stream)
-                os.set_blocking(stream.fileno(), True)
-            limit = max_bytes if max_bytes is not None or stat.S_ISREG(mode) else MAX_STREAM_BYTES
-            return decode_text(str(file), _read_all(str(file), stream, limit, first))
+        limit = max_bytes or (math.inf if file.is_file() else MAX_STREAM_BYTES)
+        with _open_pipe(file) if file.is_fifo() and os.name == "posix" else file.open("rb") as stream:
+            return _read_stream(str(file), stream, limit)
     except OSError as error:
         raise BadInput(f"{file}: {error.strerror}") from None
 
@@ -78,39 +70,34 @@ def read_text(file: Path, max_bytes: int | None = None) -> str:
 def read_stdin() -> str:
     """Read standard input in the same way as `read_text` reads a file."""
     try:
-        return decode_text(
-            "standard input", _read_all("standard input", FileIO(sys.stdin.fileno(), closefd=False), MAX_STREAM_BYTES)
-        )
+        return _read_stream("standard input", FileIO(sys.stdin.fileno(), closefd=False), MAX_STREAM_BYTES)
     except OSError as error:
         raise BadInput(f"standard input: cannot be read: {error.strerror}") from None
 
 
-def _read_first_byte(file: Path, pipe: FileIO) -> bytes:
-    """Read at most one byte from a pipe. Raise `BadInput` if no process opens it for writing within the timeout."""
-    poll = select.poll()
-    poll.register(pipe, select.POLLIN)
-    events = poll.poll(PIPE_TIMEOUT_S * 1000)
-    first = pipe.read(1)
-    if first == b"" and not events:  # poll also reports a writer that has opened and closed the pipe
-        raise BadInput(f"{file}: no process is writing to this pipe")
-    return first or b""
+@contextmanager
+def _open_pipe(file: Path) -> Iterator[BinaryIO]:
+    """Open a named pipe. The usual way would wait for a writer forever."""
+    with os.fdopen(os.open(file, os.O_RDONLY | os.O_NONBLOCK), "rb") as pipe:
+        readable, _, _ = select.select([pipe], [], [], PIPE_TIMEOUT_S)
+        os.set_blocking(pipe.fileno(), True)
+        if not readable and not pipe.peek(1):  # With a slow writer, peek waits.
+            raise BadInput(f"{file}: no process is writing to this pipe")
+        yield pipe
 
 
-def _read_all(name: str, stream: FileIO, limit: int | None, first: bytes = b"") -> bytes:
-    chunks = [first]
-    size = len(first)
+def _read_stream(name: str, stream: BinaryIO | RawIOBase, limit: float) -> str:
+    content = bytearray()
     while (chunk := stream.read(1 << 20)) != b"":
-        if chunk is None:  # another process may have made standard input non-blocking
+        if chunk is None:  # Another process has made standard input non-blocking.
             select.select([stream], [], [])
-            continue
-        chunks.append(chunk)
-        size += len(chunk)
-        if limit is not None and size > limit:
+        content += chunk or b""
+        if len(content) > limit:
             raise BadInput(f"{name}: input exceeds the limit of {limit:,} bytes")
-    return b"".join(chunks)
+    return decode_text(name, content)
 
 
-def decode_text(name: str, content: bytes) -> str:
+def decode_text(name: str, content: bytes | bytearray) -> str:
     """Decode UTF-8, UTF-16 or UTF-32, and normalise line endings. Raises `BadInput`, which names the line."""
     encoding = json.detect_encoding(content)
     try:

@@ -190,16 +190,6 @@ class MalformedBody(BadInput):
     """The request body is not a single JSON or YAML object."""
 
 
-class _BodyLoader(StrictLoader):
-    """A YAML loader that keeps timestamps as strings, as JSON does."""
-
-
-_BodyLoader.yaml_implicit_resolvers = {
-    first: [(tag, pattern) for tag, pattern in resolvers if tag != "tag:yaml.org,2002:timestamp"]
-    for first, resolvers in StrictLoader.yaml_implicit_resolvers.items()
-}
-
-
 def parse_object(body: bytes, *, allow_several: bool = False) -> dict[str, Any]:
     """Parse a request body as one JSON or YAML object, or raise `MalformedBody`.
 
@@ -215,7 +205,7 @@ def parse_object(body: bytes, *, allow_several: bool = False) -> dict[str, Any]:
     except JSON_ERRORS:
         raise MalformedBody(f"body: YAML longer than {MAX_YAML_BYTES} bytes; send JSON") from None
     try:
-        documents = load_documents(text, _BodyLoader)
+        documents = load_documents(text, StrictLoader)
     except (yaml.YAMLError, ValueError) as error:
         raise MalformedBody(describe_error("body", text, error)) from None
     if allow_several and len(documents) != 1:

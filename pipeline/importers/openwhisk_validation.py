@@ -1,7 +1,8 @@
 """Validation of files that contain OpenWhisk activation records as JSON, before the store ingests them."""
 
+import json
 import re
-from collections.abc import Iterable
+from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
@@ -10,6 +11,12 @@ from pipeline.errors import JSON_ERRORS, BadInput
 from pipeline.file_io import open_text
 from pipeline.importers.table_conversion import EPOCH_SECONDS
 from pipeline.importers.wsk_output import is_wsk_output, read_wsk_records
+
+
+class _Record(msgspec.Struct):
+    activationId: msgspec.Raw  # noqa: N815 - OpenWhisk's field name
+    start: object = None
+    end: object = None
 
 
 def looks_like_json(file: Path) -> bool:
@@ -29,75 +36,27 @@ def validate_records(file: Path) -> int | None:
     Raises:
         BadInput: If the file is invalid. The message names the line or record.
     """
-    if is_wsk_output(file):
-        return _scan_records(file, ((line, text.encode()) for line, text in read_wsk_records(file)))
-    try:
-        with open_text(file, "replace") as lines:
-            return _scan_records(file, enumerate(map(str.encode, lines), 1))
-    except _InvalidLineError as error:
-        with open_text(file, "replace") as text:
-            content = text.read().encode()
-        try:
-            msgspec.json.decode(content, type=msgspec.Raw)
-        except JSON_ERRORS as document_error:
-            line, cause = (
-                (_error_line(document_error, content), document_error) if error.number == 1 else (error.number, error)
-            )
-            raise BadInput(f"{file}, line {line}: not JSON: {cause}") from None
-        return _scan_records(file, [(1, content)])
-
-
-def _error_line(error: Exception, text: bytes) -> int:
-    """Return the line of a JSON error. An error without a position means that the text is truncated."""
-    at = re.search(r"\(byte (\d+)\)$", str(error))
-    return 1 if isinstance(error, RecursionError) else text.rstrip().count(b"\n", 0, int(at[1]) if at else None) + 1
-
-
-class _InvalidLineError(ValueError):
-    """A line is not a JSON document on its own."""
-
-    def __init__(self, number: int, cause: Exception) -> None:
-        super().__init__(str(cause))
-        self.number = number
-
-
-class _Record(msgspec.Struct):
-    """The ID, start time and end time of an OpenWhisk activation record, as raw JSON that is validated later."""
-
-    activationId: msgspec.Raw  # noqa: N815 - OpenWhisk's field name
-    start: msgspec.Raw = msgspec.Raw()
-    end: msgspec.Raw = msgspec.Raw()
-
-
-def _scan_records(file: Path, texts: Iterable[tuple[int, bytes]]) -> int | None:
-    """Validate the activation records of a file, and return their latest start time, or None if there is none.
-
-    `texts` holds pairs of a line number and the JSON of one record or an array of records. An ``end`` field that is a
-    string is an error, because the record would be stored without an end time and mistaken for an OpenWhisk trigger.
-    """
     has_values = has_records = False
     last: int | None = None
-    for number, line in texts:
-        if not line.strip():
-            continue
-        try:
-            msgspec.json.decode(line, type=msgspec.Raw)
-            is_array = line.lstrip()[:1] == b"["
-            records = msgspec.json.decode(line, type=list[msgspec.Raw]) if is_array else [line]
-        except JSON_ERRORS as error:
-            raise _InvalidLineError(number, error) from None
+    for number, text in _iter_documents(file):
+        values = _split_document(file, number, text)
+        is_array = text.lstrip().startswith("[")
         if is_array and has_values:
             raise BadInput(f"{file}, line {number}: found an array in a file with one record per line")
-        has_values = has_values or bool(records)
-        for position, raw in enumerate(records, 1):
-            record = _decode_record(raw)
-            has_records = has_records or record is not None
-            if record is not None and bytes(record.end)[:1] == b'"':
+        has_values = has_values or bool(values)
+        for position, value in enumerate(values, 1):
+            try:
+                record = msgspec.json.decode(value, type=_Record)
+            except JSON_ERRORS:  # The store reports each invalid record.
+                continue
+            has_records = True
+            if isinstance(record.end, str):  # Without an end, the record would be mistaken for a trigger.
                 where = f"record {position}" if is_array else f"line {number}"
-                value = bytes(record.end).decode(errors="replace")[:60]
-                raise BadInput(f"{file}, {where}: end {value}: must be a number of epoch milliseconds")
-            if record is not None and (start := _parse_int(record.start)) is not None:
-                last = start if last is None else max(last, start)
+                raise BadInput(
+                    f"{file}, {where}: end {json.dumps(record.end)[:60]}: must be a number of epoch milliseconds"
+                )
+            if type(record.start) is int and (last is None or record.start > last):
+                last = record.start
     if has_values and not has_records:
         expected = "expected OpenWhisk records, or a CSV or Parquet table with activation_id, function, start, end"
         raise BadInput(f"{file}: contains no activation records (no object has an activationId); {expected}")
@@ -106,15 +65,30 @@ def _scan_records(file: Path, texts: Iterable[tuple[int, bytes]]) -> int | None:
     return None if last is None else last * 1_000
 
 
-def _decode_record(text: bytes | msgspec.Raw) -> _Record | None:
-    try:
-        return msgspec.json.decode(text, type=_Record)
-    except JSON_ERRORS:
-        return None
+def _iter_documents(file: Path) -> Iterator[tuple[int, str]]:
+    """Yield the JSON documents of a file, each with its first line."""
+    if is_wsk_output(file):
+        yield from read_wsk_records(file)
+        return
+    with open_text(file, "replace") as text:
+        lines = ((number, line) for number, line in enumerate(text, 1) if line.strip())
+        number, first = next(lines, (1, "[]"))
+        try:
+            msgspec.json.decode(first, type=msgspec.Raw)
+        except JSON_ERRORS:  # One document has several lines.
+            first += text.read()
+        yield number, first
+        yield from lines
 
 
-def _parse_int(text: msgspec.Raw) -> int | None:
+def _split_document(file: Path, line: int, text: str) -> list[msgspec.Raw]:
+    """Return the elements of an array, or else the only value. The text begins on `line`."""
     try:
-        return int(bytes(text))
-    except ValueError:
-        return None
+        if text.lstrip().startswith("["):
+            return msgspec.json.decode(text, type=list[msgspec.Raw])
+        return [msgspec.json.decode(text, type=msgspec.Raw)]
+    except JSON_ERRORS as error:
+        at = re.search(r"\(byte (\d+)\)$", str(error))  # Without a position, the text is truncated.
+        if not isinstance(error, RecursionError):
+            line += text.rstrip().encode().count(b"\n", 0, int(at[1]) if at else None)
+        raise BadInput(f"{file}, line {line}: not JSON: {error}") from None

@@ -1,7 +1,7 @@
 """Reading of CSV and Parquet files, with errors that point to the first invalid row."""
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeVar
@@ -36,7 +36,6 @@ class RawTable:
     Attributes:
         table: The columns. All columns of a CSV file are strings.
         locate_row: Converts a row index to a location for messages, such as ``line 3``.
-        first_malformed_row: The first CSV row that has the wrong number of values, if any.
         is_csv: Whether the format has no nulls, so that a word such as NULL stands for one in a column of text.
         decimal_mark: A point or a comma, or empty if the file does not show what a number such as 1,200 means.
     """
@@ -44,7 +43,6 @@ class RawTable:
     file: Path
     table: pa.Table
     locate_row: Callable[[int], str]
-    first_malformed_row: RowError | None = None
     is_csv: bool = False
     decimal_mark: str = "."
 
@@ -57,28 +55,22 @@ class RawTable:
         Raises:
             BadInput: For the first invalid row in the file.
         """
-        first_error = self.first_malformed_row
-        if first_error is None:
-            try:
-                return converter(self)
-            except RowError as error:
-                first_error = error
-        while first_error.row:
-            try:
-                converter(replace(self, table=self.table.slice(0, first_error.row)))
-            except RowError as error:
-                first_error = error
-            else:
-                break
-        raise BadInput(f"{self.file}, {self.locate_row(first_error.row)}: {first_error}") from None
+        try:
+            return converter(self)
+        except RowError as error:
+            if error.row:
+                replace(self, table=self.table.slice(0, error.row)).convert(converter)
+            raise BadInput(f"{self.file}, {self.locate_row(error.row)}: {error}") from None
 
-    def reject_rows(self, column: str, bad: Bools, problem: str) -> None:
+    def reject_rows(self, column: str, bad: Bools | pa.ChunkedArray, problem: str) -> None:
         """Raise `RowError` for the first row in which the mask `bad` is true, if any."""
-        where = np.flatnonzero(bad)
-        if len(where):
-            row = int(where[0])
-            value = _format_value(self.table[column][row]) if column in self.table.column_names else None
-            shown = f" {value[:60]!r}" if value else ""
+        if len(rows := np.flatnonzero(pc.coalesce(bad, False))):
+            row = int(rows[0])
+            value = self.table[column][row] if column in self.table.column_names else pa.scalar("")
+            if pa.types.is_timestamp(value.type):  # The file's time zone may be unknown.
+                value = value.cast(pa.timestamp(value.type.unit, value.type.tz and "UTC"))
+            text = value.cast(pa.string()).as_py()
+            shown = f" {text[:60]!r}" if text else ""
             raise RowError(row, f"{column}{shown}: {problem}")
 
     def column(self, name: str, missing: Iterable[str] = ()) -> pa.ChunkedArray | None:
@@ -88,7 +80,7 @@ class RawTable:
         column = self.table[name]
         if pa.types.is_dictionary(column.type):
             column = column.cast(column.type.value_type)
-        if is_string_type(column.type):
+        if column.type in (pa.string(), pa.large_string(), pa.string_view()):
             column = column.cast(pa.string())
             try:
                 column.validate(full=True)
@@ -113,26 +105,33 @@ def read_table(file: Path, schema: pa.Schema, required: tuple[str, ...]) -> RawT
         raw = _read_parquet(file, schema) if magic == b"PAR1" else _read_csv(file, schema)
     except OSError as error:
         raise BadInput(f"{file}: {error.strerror}") from None
-    names = raw.table.column_names
-    for name in required:
-        if name not in names:
-            expected = f"the required columns are {', '.join(required)}"
-            raise BadInput(f"{file}: missing column {name}; {expected}, but the header is {', '.join(names)[:100]!r}")
+    require_columns(file, raw.table.column_names, required)
     return raw
 
 
-def match_columns(names: Iterable[str], schema: pa.Schema) -> list[str]:
-    """Spell column names as in a schema, if they differ only in letter case, spaces, dashes and underscores."""
+def require_columns(where: object, names: Sequence[str], required: Sequence[str]) -> None:
+    """Raise `BadInput` if one of the `required` columns is not among the `names`."""
+    for name in required:
+        if name not in names:
+            expected = f"the required columns are {', '.join(required)}"
+            raise BadInput(
+                f"{where}: missing column {name}; {expected}, but the header is {', '.join(names)[:100]!r}"
+            )
+
+
+def match_columns(where: object, names: Iterable[str], schema: pa.Schema) -> list[str]:
+    """Spell column names as in a schema, or raise `BadInput` if one of its columns occurs twice."""
+    matched = _respell(names, schema)
+    for name in schema.names:
+        if matched.count(name) > 1:
+            raise BadInput(f"{where}: duplicate column name {name}")
+    return matched
+
+
+def _respell(names: Iterable[str], schema: pa.Schema) -> list[str]:
+    """Replace the names that differ from a schema's only in letter case, spaces, dashes and underscores."""
     known = {name.replace("_", ""): name for name in schema.names}
     return [known.get(re.sub(r"[-_\s]", "", name.lower()), name) for name in names]
-
-
-def _rename_columns(where: str, table: pa.Table, schema: pa.Schema) -> pa.Table:
-    names = match_columns(table.column_names, schema)
-    for name in schema.names:
-        if names.count(name) > 1:
-            raise BadInput(f"{where}: duplicate column name {name}")
-    return table.rename_columns(names).select([position for position, name in enumerate(names) if name])
 
 
 def _read_parquet(file: Path, schema: pa.Schema) -> RawTable:
@@ -145,32 +144,14 @@ def _read_parquet(file: Path, schema: pa.Schema) -> RawTable:
                     table = table.set_column(position, name, table[name].cast(pa.timestamp("ns", tz="UTC")))
     except (pa.ArrowException, OSError):
         raise BadInput(f"{file}: corrupt Parquet file") from None
-    return RawTable(file, _rename_columns(str(file), table, schema), lambda row: f"row {row + 1}")
+    table = table.rename_columns(match_columns(file, table.column_names, schema))
+    return RawTable(file, table, lambda row: f"row {row + 1}")
 
 
 def _read_csv(file: Path, schema: pa.Schema) -> RawTable:
-    source = open_csv(file, lambda names: len(set(match_columns(names, schema)) & set(schema.names)))
-    table, malformed = source.read()
-    table = _rename_columns(f"{file}, line {source.header_line}", table, schema)
-    numeric = [field.name for field in schema if pa.types.is_floating(field.type) or pa.types.is_integer(field.type)]
-    mark = find_decimal_mark(
-        [table[name] for name in numeric if name in table.column_names], source.dialect.delimiter
-    )
-    first_malformed_row = None if malformed is None else RowError(*malformed)
-    return RawTable(file, table, source.locate_row, first_malformed_row, is_csv=True, decimal_mark=mark)
-
-
-def is_string_type(kind: pa.DataType) -> bool:
-    """Return whether an Arrow type is one of the string types."""
-    return bool(pa.types.is_string(kind) or pa.types.is_large_string(kind) or kind == pa.string_view())
-
-
-def _format_value(value: pa.Scalar) -> str | None:
-    """Format a value for a message. Timestamps are shown in UTC, or as integers if out of range."""
-    if pa.types.is_timestamp(value.type):
-        value = value.cast(pa.timestamp(value.type.unit, tz="UTC"))
-    try:
-        converted = value.as_py()
-    except (OverflowError, ValueError):
-        converted = value.value
-    return None if converted is None else str(converted)
+    source = open_csv(file, lambda names: len(set(_respell(names, schema)) & set(schema.names)))
+    names = match_columns(f"{file}, line {source.header_line}", source.names, schema)
+    table = replace(source, names=names).read()
+    numeric = [field.name for field in schema if field.type != pa.string()]
+    mark = find_decimal_mark([table[name] for name in numeric if name in names], source.dialect.delimiter)
+    return RawTable(file, table, source.locate_row, is_csv=True, decimal_mark=mark)

@@ -35,7 +35,7 @@ def number_pattern(mark: str) -> str:
 
 
 def find_decimal_mark(columns: Sequence[pa.ChunkedArray], separator: str) -> str:
-    """Return the decimal mark of a CSV file's columns of numbers, or "" if no value shows it."""
+    """Return the decimal mark of a CSV file's columns of numbers and times, or "" if no value shows it."""
     if separator != ";" and not any(pc.any(pc.match_substring(column, ",")).as_py() for column in columns):
         return "."
     for mark, other in _OTHER_MARK.items():
@@ -50,12 +50,6 @@ def normalize_numbers(texts: pa.ChunkedArray, mark: str) -> pa.ChunkedArray:
     """Convert strings that match `number_pattern` to floats."""
     ungrouped = pc.replace_substring_regex(texts, f"[{_OTHER_MARK[mark]}{_GROUP_MARKS}]", "")
     return pc.replace_substring(ungrouped, mark, ".").cast(pa.float64())
-
-
-def normalize_epochs(texts: pa.ChunkedArray) -> pa.ChunkedArray:
-    """Remove the marks between the thousands of times since the epoch, and turn a decimal comma into a point."""
-    is_grouped = pc.match_substring_regex(texts, rf"^\d{{1,3}}([.,{_GROUP_MARKS}]\d{{3}}){{3,}}$")
-    return pc.if_else(is_grouped, pc.replace_substring_regex(texts, r"\D", ""), pc.replace_substring(texts, ",", "."))
 
 
 def normalize_times(texts: pa.ChunkedArray) -> pa.ChunkedArray:

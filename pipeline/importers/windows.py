@@ -132,18 +132,12 @@ def _infer_lengths(pod: _Ints, time: _Ints) -> _Ints | None:
 
 
 def _convert(raw: RawTable) -> pa.Table:
-    columns = {
-        field.name: table_conversion.convert_measurement(raw, field.name)
-        if field.name in WINDOW_MEASUREMENTS
-        else table_conversion.convert_column(raw, field)
-        for field in WINDOWS
-    }
-    table_conversion.require_values(raw, columns, ("time", "workload", "pod", "node"))
+    required = ("time", "workload", "pod", "node")
+    defaults = {"node_type": "", "zone": ""}
+    columns = table_conversion.convert_columns(raw, WINDOWS, required, defaults, lenient=WINDOW_MEASUREMENTS)
     seconds = np.asarray(columns["seconds"])
     raw.reject_rows("seconds", (seconds <= 0) | (seconds > _MAX_SECONDS), "must be positive and at most a day")
     columns["workload"] = table_conversion.group_workloads(columns["workload"])
-    for name in ("node_type", "zone"):
-        columns[name] = pc.fill_null(columns[name], "")
     return pa.table(columns).cast(WINDOWS)
 
 

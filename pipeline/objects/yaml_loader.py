@@ -1,12 +1,12 @@
 """Loading of JSON and YAML documents, with Kubernetes-compatible scalars and limits for untrusted input."""
 
 import re
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 import yaml
+from yaml.constructor import ConstructorError
 
 from pipeline.errors import JSON_ERRORS, BadInput
 from pipeline.records import POD_TEMPLATE_PATHS
@@ -20,50 +20,7 @@ _NUMBER_PATTERNS: Final = {
         r"|[-+]?\.(?:inf|Inf|INF)|\.(?:nan|NaN|NAN))$"
     ),
 }
-_SCALAR_TYPES: Final = ("bool", "int", "float", "binary", "timestamp")
 _INFINITIES: Final = (float("inf"), float("-inf"))
-#: Maximum length of an invalid value that is quoted in a message.
-_MAX_QUOTED_CHARS: Final = 40
-
-LoaderClass = type[yaml.SafeLoader] | type[yaml.CSafeLoader]
-
-
-def use_kubernetes_scalars(loader: LoaderClass) -> None:
-    """Make a loader class parse scalars as Kubernetes (go-yaml) does.
-
-    PyYAML follows YAML 1.1 and reads ``1:30:00`` as a base-60 number, in quadratic time. Kubernetes reads it as a
-    string, and reads ``1e3``, ``08`` and ``0o17`` as numbers. In addition, a value that does not match its tag, such
-    as ``!!bool x``, raises a `ConstructorError` with its position instead of an arbitrary Python exception.
-    """
-    order = list(_NUMBER_PATTERNS)
-    loader.yaml_implicit_resolvers = {
-        first: sorted(
-            ((tag, _NUMBER_PATTERNS.get(tag, pattern)) for tag, pattern in resolvers),
-            key=lambda resolver: order.index(resolver[0]) if resolver[0] in order else -1,
-        )
-        for first, resolvers in loader.yaml_implicit_resolvers.items()
-    }
-    for kind in _SCALAR_TYPES:
-        loader.add_constructor(f"{_TAG}{kind}", _checked_constructor(kind, loader.yaml_constructors[f"{_TAG}{kind}"]))
-
-
-def _checked_constructor(kind: str, construct: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
-    numeric = f"{_TAG}{kind}" in _NUMBER_PATTERNS
-
-    def value(loader: Any, node: yaml.ScalarNode) -> Any:
-        try:
-            if numeric and ":" in node.value:
-                raise ValueError(kind)
-            parsed = construct(loader, node)
-            # overflow stays a string
-            return node.value if parsed in _INFINITIES and "inf" not in node.value.lower() else parsed
-        except (ArithmeticError, AttributeError, LookupError, ValueError):
-            problem = f"{node.value[:_MAX_QUOTED_CHARS]!r} cannot be read as {kind}"
-            raise yaml.constructor.ConstructorError(None, None, problem, node.start_mark) from None
-
-    return value
-
-
 #: Limit on the values that aliases add to a text. A few lines of nested aliases could exhaust memory.
 MAX_ALIASED_VALUES: Final = 1_000_000
 #: A long string counts as one value for each of this many characters.
@@ -82,77 +39,70 @@ _BUILT_IN_KINDS: Final = {
         *("ResourceQuota", "LimitRange", "HorizontalPodAutoscaler", "ServiceAccount"),
     )
 }
-_FREE_FORM_KINDS = ("ConfigMap", "Secret", "CustomResourceDefinition")
 
 
 class StrictLoader(yaml.CSafeLoader):
-    """Safe YAML loader that requires keys to be unique strings."""
+    """Safe YAML loader that reads scalars as Kubernetes (go-yaml) does, and rejects repeated keys.
 
-    def __init__(self, stream: str) -> None:
-        super().__init__(stream)
-        # Mappings with a merge key. Once flattened, they may legitimately repeat a key.
-        self._merged: dict[int, yaml.MappingNode] = {}
-        self._convert_keys = False
+    PyYAML follows YAML 1.1 and reads ``1:30:00`` as a base-60 number, in quadratic time. Kubernetes reads it as a
+    string, like dates, ``=`` and all keys, and reads ``1e3``, ``08`` and ``0o17`` as numbers.
+    """
 
-    def flatten_mapping(self, node: yaml.MappingNode) -> None:
-        """Check the keys of a mapping, then resolve its merge keys."""
-        if id(node) not in self._merged:
-            self._check_keys(node)
-        super().flatten_mapping(node)
+    yaml_implicit_resolvers = {  # noqa: RUF012 - PyYAML's attribute
+        first: [(tag, pattern) for tag, pattern in resolvers if tag.endswith(("bool", "null", "merge"))]
+        for first, resolvers in yaml.CSafeLoader.yaml_implicit_resolvers.items()
+    }
+    allows_nested_repeats = False
 
     def construct_document(self, node: yaml.Node) -> Any:
-        """Build a document. As in kubectl, keys such as port numbers become strings in kinds with free-form data."""
-        pairs = node.value if isinstance(node, yaml.MappingNode) else ()
-        self._convert_keys = any(key.value == "kind" and kind.value in _FREE_FORM_KINDS for key, kind in pairs)
+        """Build a document. An error does not quote a Secret."""
+        self._root = node
+        self._checked: set[yaml.Node] = set()  # Once its merge keys are resolved, a mapping may repeat a key.
         try:
             return super().construct_document(node)
-        except yaml.constructor.ConstructorError as error:
-            if any(
-                key.value == "kind" and kind.value == "Secret" for key, kind in pairs
-            ):  # The problem may quote it.
+        except ConstructorError as error:
+            pairs = node.value if isinstance(node, yaml.MappingNode) else ()
+            if any(key.value == "kind" and kind.value == "Secret" for key, kind in pairs):
                 error.problem = "a Secret has an invalid value or a repeated key; put its values in quotes"
             raise
 
-    def _check_keys(self, node: yaml.MappingNode) -> None:
-        seen: set[str] = set()
-        for key, _ in node.value:
-            if key.tag == "tag:yaml.org,2002:merge":
-                self._merged[id(node)] = node
-            elif isinstance(key, yaml.ScalarNode):
-                if self._convert_keys:
-                    key.tag = "tag:yaml.org,2002:str"
-                if key.tag != "tag:yaml.org,2002:str":  # such as on, yes and 1
-                    problem = f"the key {key.value} must be a string; put it in quotes"
-                    raise yaml.constructor.ConstructorError(None, None, problem, key.start_mark)
-                if key.value in seen:
-                    raise yaml.constructor.ConstructorError(
-                        None, None, f"duplicate key {key.value!r}", key.start_mark
-                    )
-                seen.add(key.value)
-
-
-use_kubernetes_scalars(StrictLoader)
-# PyYAML has no constructor for a bare "=", which occurs in the enumerations of widely used CRDs.
-StrictLoader.add_constructor("tag:yaml.org,2002:value", lambda _, node: node.value)
-
-
-class LenientLoader(StrictLoader):
-    """Accepts what Helm does: any scalar is a key, and the last of a repeated key counts.
-
-    A key may not repeat at the top of a document. That means a missing ``---``, and would drop a whole object.
-    """
-
-    def construct_document(self, node: yaml.Node) -> Any:
-        """Build a document."""
-        self._root = node
-        return super().construct_document(node)
-
-    def _check_keys(self, node: yaml.MappingNode) -> None:
-        if node is self._root:
-            super()._check_keys(node)
+    def flatten_mapping(self, node: yaml.MappingNode) -> None:
+        """Check the keys of a mapping and make them strings, then resolve its merge keys."""
+        may_repeat = node in self._checked or (self.allows_nested_repeats and node is not self._root)
+        self._checked.add(node)
+        seen = set()
         for key, _ in node.value:
             if isinstance(key, yaml.ScalarNode) and key.tag != f"{_TAG}merge":
                 key.tag = f"{_TAG}str"
+                if key.value in seen and not may_repeat:
+                    raise ConstructorError(problem=f"duplicate key {key.value!r}", problem_mark=key.start_mark)
+                seen.add(key.value)
+        super().flatten_mapping(node)
+
+
+def _construct_scalar(loader: StrictLoader, node: yaml.Node) -> Any:
+    """Build a scalar. If it contradicts its tag, as in ``!!bool x``, PyYAML's own error would have no position."""
+    try:
+        if node.tag in _NUMBER_PATTERNS and ":" in node.value:
+            raise ValueError(node.value)
+        parsed = yaml.CSafeLoader.yaml_constructors[node.tag](loader, node)
+    except (ArithmeticError, AttributeError, LookupError, ValueError):
+        problem = f"{node.value[:40]!r} cannot be read as {node.tag.removeprefix(_TAG)}"
+        raise ConstructorError(problem=problem, problem_mark=node.start_mark) from None
+    has_overflowed = parsed in _INFINITIES and "inf" not in node.value.lower()
+    return node.value if has_overflowed else parsed
+
+
+for _tag, _pattern in _NUMBER_PATTERNS.items():
+    StrictLoader.add_implicit_resolver(_tag, _pattern, list("+-.0123456789"))
+for _kind in ("bool", "int", "float", "binary", "timestamp"):
+    StrictLoader.add_constructor(f"{_TAG}{_kind}", _construct_scalar)
+
+
+class LenientLoader(StrictLoader):
+    """As in Helm, the last of a repeated key counts, except at the top level, where it means a missing ``---``."""
+
+    allows_nested_repeats = True
 
 
 class LimitError(yaml.MarkedYAMLError):
@@ -205,7 +155,7 @@ def _check_depth(document: object) -> None:
     raise LimitError(problem=_TOO_DEEP)
 
 
-def load_documents(text: str, loader: LoaderClass) -> list[Any]:
+def load_documents(text: str, loader: type[yaml.CSafeLoader]) -> list[Any]:
     """Return the documents of a text that are not empty, or raise `YAMLError`. JSON is tried first for its speed."""
     try:
         documents = [msgspec.json.decode(text)]

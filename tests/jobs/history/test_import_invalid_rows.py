@@ -134,7 +134,8 @@ def test_warns_only_about_file_with_implausibly_old_times(store, tmp_path):
             ["a,ns/f,{t},{t},", "b,ns/f,{t},{t},1,2", "c,f,{t},{t},"],
             ", line 3: 6 values, but the header has 5 columns",
         ),
-        (["a,ns/f,{t},{t},", "", "b,ns/f,{t},{t},x", "c,f"], ", line 4: init_ms 'x'"),
+        (["a,ns/f,{t},{t},", "", "b,ns/f,{t},{t},x"], ", line 4: init_ms 'x'"),
+        (["a,ns/f,{t},{t},", "", "b,ns/f,{t},{t},x", "c,f"], ", line 5: 2 values"),  # The layout is checked first.
         (["a", "b,ns/f,{t},{t},x"], ", line 2: 1 value, but the header has 5 columns"),
     ],
 )

@@ -79,11 +79,19 @@ def test_csv_suffix_does_not_imply_compression(tmp_path, store):
         ("composite", pa.array([{"a": 1}]), "column composite: struct<a: int64> is not a string"),
         ("function", pa.array([0], pa.timestamp("us", "Mars/Phobos")), "tz=Mars/Phobos] is not a string"),
         ("kind", NO_UTF8, "column kind: contains invalid UTF-8"),
-        ("start", pa.array([2**62], pa.timestamp("ms")), f"row 1: start '{2**62}': is outside the years"),
-        ("end", pa.array([253402300800000000], pa.timestamp("us", "UTC")), "row 1: end '253402300800000000': is out"),
+        (
+            "start",
+            pa.array([2**62], pa.timestamp("ms")),
+            f"row 1: start '<value out of range: {2**62}>': is outside the years",
+        ),
+        (
+            "end",
+            pa.array([253402300800000000], pa.timestamp("us", "UTC")),
+            "row 1: end '10000-01-01 00:00:00.000000Z': is out",
+        ),
         ("start", pa.array(["0000-01-01T00:00:00Z"]), "row 1: start '0000-01-01T00:00:00Z': is outside the years"),
         ("start", pa.array(["9999-12-31T23:59:59-01:00"]), "row 1: start '9999-12-31T23:59:59-01:00': is outside"),
-        ("end", pa.array([1], pa.timestamp("us", "Mars/Phobos")), "end '1970-01-01 00:00:00.000001+00:00': is "),
+        ("end", pa.array([1], pa.timestamp("us", "Mars/Phobos")), "end '1970-01-01 00:00:00.000001Z': is "),
         ("start", pa.array([2**63], pa.uint64()), f"row 1: start '{2**63}': is outside the years"),
         (
             "timeout_ms",

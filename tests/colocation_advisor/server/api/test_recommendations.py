@@ -90,7 +90,7 @@ def test_yaml_timestamps_stay_strings(client: httpx.Client) -> None:
         (b"just text", "expected one object"),
         (b"a: b: c", "body, line 1: not "),
         (b"\xff\xfe\xff", "body, line 1: not "),
-        (b"1: 2", "the key 1 must be a string"),
+        (b"1: 2", "expected a Pod"),
         (b"a: " + b"x" * 1_048_574, "body: YAML longer than 1048576 bytes; send JSON"),
         (b"a: " + b"x" * 1_048_573, "expected a Pod"),  # Exactly at the limit.
         (b"[1]", "expected one object"),

@@ -115,7 +115,7 @@ def test_default_output_is_tables(files, capsys):
         (("hostPools", "hostpools"), "job.yaml: Object contains unknown field `hostpools`"),
         (("job: ex", "job: [ex"), "job.yaml, line"),
         (("job: ex", "job: ex\njob: other"), "job.yaml, line 3: not YAML or JSON: duplicate key 'job'"),
-        (("job: ex", "on: ex"), "job.yaml, line 2: not YAML or JSON: the key on must be a string; put it in quotes"),
+        (("job: ex", "on: ex"), "job.yaml: Object contains unknown field `on`"),
         (("job: ex", "---\njob: x\n---\njob: ex"), "job.yaml: expected one job, found 2 documents"),
         (("template: {", "template: &t {metadata: *t, "), "job.yaml, line 9: aliases"),
         (("spec: {", "spec: {tolerations: [5], "), "pod job.yaml: pes[0].template: Expected `object`, got `int`"),

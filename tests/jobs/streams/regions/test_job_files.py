@@ -91,9 +91,8 @@ def test_invalid_operator_options_are_rejected(tmp_path: Path, operator: Any, ex
         job(tmp_path, PERIODIC, consistentRegionOperator=operator)
 
 
-def test_non_string_key_error_names_its_line(tmp_path: Path) -> None:
+def test_key_that_looks_like_a_boolean_stays_text(tmp_path: Path) -> None:
     file = tmp_path / "job.yaml"
     region = "{regionIndex: 0, trigger: operatorDriven, pesInRegion: [0], operatorsToTriggerMap: {yes: true}}"
     file.write_text(f"job: j\nconsistentRegions: [{region}]\n")
-    with pytest.raises(BadInput, match=r"job\.yaml, line 2: .*the key yes must be a string; put it in quotes"):
-        read_job_file(file)
+    assert "'yes'" in repr(read_job_file(file))
