@@ -4,11 +4,13 @@ One activation of a function a lengthens those of a function v by about ``sensit
 the pairs that have no estimate of their own, such as those that never met.
 """
 
+from collections import defaultdict
 from typing import NamedTuple
 
 import numpy as np
 
 from featurestore.array_types import Floats
+from featurestore.records.interference_classes import MIN_SCORE, ClassSource, InterferenceClass
 from rules.view.function_arrays import MEDIUM
 from rules.view.view import View
 
@@ -16,7 +18,8 @@ from rules.view.view import View
 class Traits(NamedTuple):
     """What the slowdowns of each function depend on, shape (n_functions,).
 
-    An unknown value is replaced by a typical one. Other workloads have a sensitivity and a pressure of 0.
+    An unknown value is replaced by a typical one, which an imported class can raise or lower.
+    Other workloads have a sensitivity and a pressure of 0.
 
     Attributes:
         duration_ms: The duration without interference. A median would include the slowdowns, and so understate the
@@ -38,11 +41,38 @@ def _collect_traits(view: View) -> Traits:
     fitted = view.latency.baselines.typical_ms
     fitted = np.pad(fitted, (0, len(functions) - len(fitted)), constant_values=np.nan)
     duration_ms = np.where(fitted > 0, fitted, np.where(functions.p50 > 0, functions.p50, np.nan))
+    sensitivity = _fill_with_mean(functions.sensitivity, 0.0)
+    pressure = np.nan_to_num(functions.pressure, nan=1.0)
+    is_function = ~functions.is_workload
+    sensitivity = _apply_imported_classes(sensitivity, pressure[is_function], InterferenceClass.SENSITIVE, view)
+    pressure = _apply_imported_classes(pressure, sensitivity[is_function], InterferenceClass.NOISY, view)
     return Traits(
-        sensitivity=_fill_with_mean(functions.sensitivity, 0.0) * ~functions.is_workload,
-        pressure=np.nan_to_num(functions.pressure, nan=1.0) * ~functions.is_workload,
+        sensitivity=sensitivity * is_function,
+        pressure=pressure * is_function,
         duration_ms=np.exp(_fill_with_mean(np.log(duration_ms), 0.0)),
     )
+
+
+def _apply_imported_classes(factors: Floats, partners: Floats, side: InterferenceClass, view: View) -> Floats:
+    """Move the factor of each function with an imported class to the mean of the measured functions on that side.
+
+    If none is measured, it moves to the threshold of the class, given the `partners`' opposite factors.
+    """
+    groups = defaultdict[tuple[str, bool], list[int]](list)
+    for name, profile in view.snapshot.profiles.items():
+        function = view.functions.index.get(name)
+        if function is not None and not view.functions.is_workload[function]:
+            is_high = profile["interference_class"] in (side, InterferenceClass.BOTH)
+            groups[profile["class_source"], is_high].append(function)
+    if not partners.any():
+        return factors
+    result = factors.copy()
+    for is_high, limit in ((True, np.maximum), (False, np.minimum)):
+        measured = groups[ClassSource.MEASURED, is_high]
+        imported = groups[ClassSource.IMPORTED, is_high]
+        typical = factors[measured].mean() if measured else MIN_SCORE / partners.mean()
+        result[imported] = limit(factors[imported], typical)
+    return result
 
 
 def _fill_with_mean(values: Floats, default: float) -> Floats:

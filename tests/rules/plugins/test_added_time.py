@@ -249,6 +249,31 @@ def test_functions_that_never_met_cost_sensitivity_times_pressure():
     assert "adds 1.3 times its time alone on the fastest node type" in recommendation.nodes[-1].reasons
 
 
+@pytest.mark.parametrize(
+    ("imported", "expected"),
+    [
+        ("noisy", 1 + 0.1 * 3 + 0.01 * 0.5),
+        ("sensitive", 1 + 0.1 * 0.25 + 0.1 * 0.5),
+        ("both", 1 + 0.1 * 3 + 0.1 * 0.5),
+        ("neutral", 1 + 0.1 * 0.25 + 0.01 * 0.5),
+    ],
+)
+def test_a_neighbour_with_an_imported_class_counts_like_the_measured_ones(imported, expected):
+    measured = {
+        "guest/f": ("sensitive", 0.1, 0.5),
+        "guest/noisy": ("noisy", 0.02, 3.0),
+        "guest/calm": ("neutral", 0, 0),
+    }
+    summaries = {
+        name: {"class_source": "measured", "interference_class": kind, "sensitivity": first, "pressure": second}
+        for name, (kind, first, second) in measured.items()
+    }
+    summaries["guest/rare"] = {"class_source": "imported", "interference_class": imported}
+    pods = [running_pod("guest/rare", "A")]
+    scenario = Scenario([node("A"), node("B")], pods=pods, functions=tuple(summaries), summaries=summaries)
+    assert relative_times(scenario) == pytest.approx({"A": expected, "B": 1}, abs=0.003)
+
+
 def test_the_estimate_of_a_pair_replaces_the_product_of_its_factors():
     slowdowns = {("guest/f", "guest/noisy"): {"slowdown": 0.15, "probability": 1.0}}
     assert relative_times(functions_with_factors(slowdowns=slowdowns))["A"] == pytest.approx(1.15, abs=0.003)
