@@ -4,7 +4,7 @@ import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -65,7 +65,7 @@ def read_cluster_state(list_objects: ListObjects, objects: ClusterObjects, conte
         SourceError: If the nodes or the pods cannot be listed.
     """
     raw_nodes = list_objects(api_paths.NODES.path()).items
-    nodes, _ = parse_items("nodes", raw_nodes, lambda raw: (parse_node(raw), _can_resize(raw)))
+    nodes, _ = parse_items("nodes", raw_nodes, lambda raw: (parse_node(raw), _read_kubelet(raw)))
     raw_pods = list_objects(placements.PATH, field_selector="spec.nodeName!=").items
     bound_pods, _ = parse_items("pods", raw_pods, ScheduledPod.parse)
     pods = defaultdict[str, list[ScheduledPod]](list)
@@ -94,7 +94,8 @@ def read_cluster_state(list_objects: ListObjects, objects: ClusterObjects, conte
         selectors={workload.key: selector for workload, selector in objects.selectors.items()},
         policies=dict(policies),
         unreadable=optional.unreadable,
-        nodes_without_resize={node.name for node, can_resize in nodes if not can_resize},
+        nodes_without_resize={node.name for node, kubelet in nodes if not kubelet.can_resize},
+        minor_version=max((kubelet.minor_version for _, kubelet in nodes), default=0),
         uid=_read_cluster_uid(list_objects),
         context=context,
         volumes=volumes,
@@ -174,9 +175,15 @@ def _read_controllers(
     return controllers
 
 
-def _can_resize(raw_node: msgspec.Raw) -> bool:
+class _Kubelet(NamedTuple):
+    minor_version: int
+    can_resize: bool
+
+
+def _read_kubelet(raw_node: msgspec.Raw) -> _Kubelet:
     status = msgspec.json.decode(raw_node).get("status") or {}
     info = status.get("nodeInfo") or {}
     version = re.match(r"v1\.(\d+)", info.get("kubeletVersion") or "")
-    is_old = version is not None and int(version[1]) < _FIRST_WITH_RESIZE
-    return not is_old and info.get("operatingSystem") != "windows"
+    minor = int(version[1]) if version else 0
+    is_old = 0 < minor < _FIRST_WITH_RESIZE
+    return _Kubelet(minor, can_resize=not is_old and info.get("operatingSystem") != "windows")

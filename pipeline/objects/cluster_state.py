@@ -69,6 +69,7 @@ class ClusterState:
         policies: The autoscalers, disruption budgets, LimitRanges and ResourceQuotas, by plural name and namespace.
         unreadable: The plural names of the types that could not be listed.
         nodes_without_resize: The nodes whose kubelet cannot resize a running pod.
+        minor_version: That of the newest kubelet, such as 34, or 0 if it is unknown. The scheduler is not older.
         throttling: For the workloads that their limits slow down, the throttling by container name.
         uid: The UID of the namespace kube-system, which identifies the cluster, or "" if it is unknown.
         context: How commands reach this cluster.
@@ -89,6 +90,7 @@ class ClusterState:
     policies: Mapping[tuple[str, str], Sequence[dict[str, Any]]] = field(default_factory=dict)
     unreadable: Sequence[str] = ()
     nodes_without_resize: Collection[str] = ()
+    minor_version: int = 0
     throttling: Mapping[str, Mapping[str, Throttling]] = field(default_factory=dict)
     uid: str = ""
     context: KubeContext = field(default_factory=KubeContext)

@@ -283,6 +283,8 @@ class Forecast:
                 total = scores.score_nodes(
                     feasible,
                     free_shares=list(left[:2] / allocatable[:2]),
+                    requested_shares=list(needs.requests[:2, None, None, None] / allocatable[:2]),
+                    minor_version=self._cluster.state.minor_version,
                     node_affinity=needs.node_affinity,
                     soft_taints=needs.soft_taints,
                     spread_cost=spread_cost,

@@ -1,6 +1,6 @@
 """Predict where a workload's pods will run after a change to their template, or after an eviction.
 
-The model follows the controllers and the default profile of kube-scheduler 1.34. The filters are those of the
+The model follows the controllers and the default profile of kube-scheduler. The filters are those of the
 placement rules, and the scores are in `remedies.model.scores`.
 
 The scheduler breaks ties at random, and old pods take an unknown time to terminate. Each rollout is therefore played
@@ -364,12 +364,17 @@ class _Rollout:
         nodes = self.view.nodes
         requests = self.pod.record.requests
         free_shares = []
+        requested_shares = []
         for resource in nodes.free.keys() & {"cpu", "memory"}:
-            free = nodes.free[resource] - requests.get(resource, 0.0)
-            free_shares.append(free / np.maximum(nodes.allocatable[resource], 1e-9))
+            request = requests.get(resource, 0.0)
+            allocatable = np.maximum(nodes.allocatable[resource], 1e-9)
+            free_shares.append((nodes.free[resource] - request) / allocatable)
+            requested_shares.append(request / allocatable)
         return scores.score_nodes(
             feasible,
             free_shares=free_shares,
+            requested_shares=requested_shares,
+            minor_version=self.cluster.state.minor_version,
             node_affinity=self.node_affinity,
             soft_taints=self.soft_taints,
             spread_cost=self._weigh_spread(feasible),

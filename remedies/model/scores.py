@@ -1,4 +1,4 @@
-"""The scores of the default profile of kube-scheduler 1.34, for rollouts and for the forecast.
+"""The scores of the default profile of kube-scheduler 1.34 to 1.36, for rollouts and for the forecast.
 
 They are those of TaintToleration, NodeAffinity, InterPodAffinity, PodTopologySpread, NodeResourcesFit and
 NodeResourcesBalancedAllocation. The last axis of each array has the nodes. Other axes hold independent clusters.
@@ -25,12 +25,16 @@ NEAR_TIE: Final = 3
 #: The scheduler's default topology spread: the largest skew for each key, and the kinds whose pods get it.
 DEFAULT_SKEWS: Final = {HOSTNAME: 3, ZONE: 5}
 SPREAD_KINDS: Final = ("Deployment", "StatefulSet", "ReplicaSet", "Rollout")
+#: From this version on, the scheduler rates how a pod changes a node's balance (Kubernetes pull request 135573).
+_FIRST_WITH_BALANCE_CHANGE: Final = 36
 
 
 def score_nodes(
     feasible: Mask,
     *,
     free_shares: Sequence[Floats],
+    requested_shares: Sequence[Floats],
+    minor_version: int,
     node_affinity: Floats,
     soft_taints: Floats,
     spread_cost: Floats | None = None,
@@ -41,6 +45,8 @@ def score_nodes(
     Args:
         feasible: The nodes that pass the filters. Each cluster must have one.
         free_shares: For CPU and for memory, the share that is left after the pod.
+        requested_shares: The shares that the pod itself requests.
+        minor_version: See `ClusterState.minor_version`.
         node_affinity: The result of `weigh_node_affinity`.
         soft_taints: The result of `count_soft_taints`.
         spread_cost: The sum of `weigh_spread` over the pod's preferred constraints, if it has any.
@@ -50,7 +56,11 @@ def score_nodes(
     scores -= 3 * _normalise(soft_taints, feasible)
     if free_shares:
         least_allocated = (free_shares[0] + free_shares[-1]) / 2
-        balanced = 1 - np.abs(free_shares[0] - free_shares[-1]) / 2
+        imbalance = free_shares[0] - free_shares[-1]
+        balanced = 1 - np.abs(imbalance) / 2
+        if minor_version >= _FIRST_WITH_BALANCE_CHANGE:
+            balanced_before = 1 - np.abs(imbalance + requested_shares[0] - requested_shares[-1]) / 2
+            balanced = 0.75 + (balanced - balanced_before) / 2
         scores += np.floor(100 * least_allocated + 100 * balanced)
     if pod_affinity is not None:
         scores += 2 * _normalise(pod_affinity - _find_lowest(pod_affinity, feasible), feasible)

@@ -55,6 +55,20 @@ class TestScores:
     def test_least_allocated_node_wins(self, occupied: str, free: str) -> None:
         assert predict(build_cluster(TWO, workload(JOB, []), occupy(occupied))) == {free}
 
+    @pytest.mark.parametrize("minor_version", [35, 36])
+    def test_from_1_36_only_the_change_of_balance_counts(self, occupied: str, free: str, minor_version: int) -> None:
+        """The nodes are at 10 and 60 %, and at 42 and 42 %. The first has 7 points more room, and 25 less balance."""
+        memory = build_cluster(TWO).state.nodes[0].allocatable["memory"]
+
+        def fill(name: str, node: str, cores: str, memory_share: float) -> list[Json]:
+            requests = {"cpu": cores, "memory": str(int(memory_share * memory))}
+            return workload(name, [node], {"name": "app", "resources": {"requests": requests}})
+
+        residents = fill(HOG, occupied, "400m", 0.6), fill(WEB, free, "1680m", 0.42)
+        cluster = build_cluster(TWO, workload(JOB, [], container(request="10m")), *residents)
+        expected = occupied if minor_version == 36 else free
+        assert predict(with_state(cluster, minor_version=minor_version)) == {expected}
+
     def test_balance_decides_between_equally_allocated_nodes(self, occupied: str, free: str) -> None:
         balanced = {"name": "app", "resources": {"requests": {"cpu": "1", "memory": "2Gi"}}}
         cluster = build_cluster(TWO, workload(JOB, []), occupy(occupied, "2"), workload(WEB, [free], balanced))
