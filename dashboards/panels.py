@@ -67,8 +67,8 @@ _WORDS = {
     "holdout": "by pod",
     "switchback": "by period",
 }
-#: A metric's name and its matchers. A name in the value of ``__name__`` does not match.
-_METRIC = re.compile(r'(?<!["|])(colocation_\w+)(?:\{(.*?)\})?')
+#: A metric's name and its matchers.
+_METRIC = re.compile(r"(colocation_\w+)(?:\{(.*?)\})?")
 _SELECTOR = re.compile(r"(colocation_\w+(?:\{.*?\})?)(\[.*?\])?")
 
 
