@@ -45,6 +45,7 @@ METRICS: Final[Mapping[Exporter, tuple[str, ...]]] = {
         "container_fs_writes_bytes_total",
         "container_fs_writes_total",
         "container_memory_cache",
+        "container_memory_events_max_total",
         "container_memory_failcnt",
         "container_memory_failures_total",
         "container_memory_max_usage_bytes",
@@ -256,6 +257,11 @@ class Inventory(msgspec.Struct, frozen=True):
     def awaiting_trust(self) -> list[Exporter]:
         """The ignored exporters in ``default``. They are often genuine there, so a result without them misleads."""
         return [exporter for exporter, namespace in self.ignored.items() if namespace == DEFAULT_NAMESPACE]
+
+    @property
+    def lacks_essentials(self) -> bool:
+        """Whether the pods' own series await trust. Many set-ups have no node-exporter, so it is not essential."""
+        return any(exporter != Exporter.NODE for exporter in self.awaiting_trust)
 
     def describe_missing_trust(self, trust_setting: str) -> str:
         """Say why there can be no complete result, or return "". See `describe` for `trust_setting`."""

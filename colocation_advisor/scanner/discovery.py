@@ -37,6 +37,8 @@ _SERVERS: Final = (
 _OTHER_COMPONENTS: Final = re.compile("exporter|alertmanager|pushgateway|operator$|state-metrics|adapter|grafana")
 _PORT_NAMES: Final = ("http-web", "web", "http", "http-metrics", "https")
 _MAX_CANDIDATES: Final = 8
+#: The namespace in the guides of VictoriaMetrics' operator. It is trusted only if its server is chosen.
+_VICTORIA_NAMESPACE: Final = "vm"
 _OPENSHIFT_QUERIER: Final = "openshift-monitoring/thanos-querier"
 #: Explanations of errors from the API server's service proxy, by `SourceError.reason`.
 _PROXY_PROBLEMS: Final = {
@@ -129,7 +131,7 @@ def discover_prometheus(
         raise BadInput(f"cannot search for Prometheus: {error}; {advice}") from None
     if not everywhere:
         raise BadInput(f"no Service at {kubernetes.host} looks like Prometheus; {advice}")
-    order = [*trusted, *MONITORING_NAMESPACES]
+    order = [*trusted, *MONITORING_NAMESPACES, _VICTORIA_NAMESPACE]
     usual = [candidate for candidate in everywhere if candidate.namespace in order]
     usual.sort(key=lambda candidate: (order.index(candidate.namespace), candidate.name != _OPENSHIFT_QUERIER))
     if not usual:

@@ -173,7 +173,7 @@ def open_history(
 
 def _check_trust(survey: Survey, *, has_api: bool) -> None:
     inventory = take_inventory(survey.seen, survey.since, survey.until, has_api=has_api)
-    if inventory and inventory.awaiting_trust:
+    if inventory and inventory.lacks_essentials:
         raise BadInput(inventory.describe_missing_trust(TRUST_OPTION))
 
 

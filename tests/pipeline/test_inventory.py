@@ -125,6 +125,7 @@ def test_the_only_exporter_is_named_but_not_trusted(trusted: tuple[str, ...], ig
 def test_no_result_is_complete_without_the_exporters_in_default() -> None:
     state = expose(METRICS[Exporter.STATE], job="ksm", instance="10.1.0.2:8080", namespace="default", pod="ksm")
     inventory = survey(state)
+    assert inventory.lacks_essentials
     assert "--monitoring-namespace default" in inventory.describe_missing_trust(OPTION)
     assert [check.check for check in check_inventory("c", inventory) if check.verdict == "failed"] == [
         "trust: kube-state-metrics"

@@ -1,6 +1,7 @@
 """The history that a scan reads from a real Prometheus, directly or through the Kubernetes API, and its cache."""
 
 import json
+import re
 import stat
 import urllib.request
 from collections.abc import Iterator
@@ -172,6 +173,9 @@ def test_a_tenants_service_does_not_become_the_data_source(cluster: Cluster, opt
     with pytest.raises(BadInput, match=r"aaa/prometheus.*--monitoring-namespace aaa"):
         read_history(replace(options, url=None))
     assert not any("/aaa/" in request.path for request in cluster.requests)
+    services.append(_object("vm", "vmsingle-stack", {"ports": [{"port": 8428}]}))
+    with pytest.raises(BadInput, match="vm/vmsingle-stack: permission"):  # The fake proxies only one Service.
+        read_history(replace(options, url=None))
 
 
 def test_reaches_openshifts_querier_through_its_route(cluster: Cluster, options: ScanOptions, tmp_path: Path) -> None:
@@ -364,15 +368,20 @@ def test_doctor_says_what_can_be_learned(
     assert findings[-1].fix
 
 
-def test_exporters_in_default_stop_a_scan_and_fail_a_collection_until_they_are_trusted(
-    cluster: Cluster, options: ScanOptions, tmp_path: Path
+@pytest.mark.parametrize("name", ["kube-state-metrics", "node-exporter"])
+def test_exporters_in_default_are_ignored_until_they_are_trusted(
+    cluster: Cluster, options: ScanOptions, tmp_path: Path, name: str
 ) -> None:
     history = tmp_path / "history.txt"
     write_history(history)
-    target = 'job="node-exporter",instance="10.0.0.1:9100",namespace="default",pod="exporter",node="n1"'
+    target = f'job="{name}",instance="10.0.0.1:9100",namespace="default",pod="exporter",node="n1"'
+    metrics = ["node_memory_MemTotal_bytes", "node_memory_MemAvailable_bytes", "node_cpu_seconds_total"]
+    if name == "kube-state-metrics":
+        metrics = ["kube_pod_container_status_restarts_total"]
+        history.write_text(re.sub(r"(?m)^kube_.*\n", "", history.read_text()))
     exporter = "".join(
         f"{metric}{{{target}}} 1 {START.timestamp() + offset}\n"
-        for metric in ("up", "node_memory_MemTotal_bytes", "node_memory_MemAvailable_bytes", "node_cpu_seconds_total")
+        for metric in ("up", *metrics)
         for offset in range(0, LENGTH_S, 15)
     )
     history.write_text(exporter + history.read_text())
@@ -382,8 +391,11 @@ def test_exporters_in_default_stop_a_scan_and_fail_a_collection_until_they_are_t
         return result
 
     with start_prometheus(history) as cluster.prometheus:
-        with pytest.raises(BadInput, match="--monitoring-namespace default"):
-            read_history(options)
+        if name == "node-exporter":
+            assert read_history(options).inventory.awaiting_trust == [name]
+        else:
+            with pytest.raises(BadInput, match="--monitoring-namespace default"):
+                read_history(options)
         assert read_history(replace(options, monitoring_namespaces=("default",))).windows
         untrusted = collect_windows("")
         assert untrusted.outcome != "ok" and "prometheus.monitoring_namespaces" in untrusted.message
