@@ -353,9 +353,13 @@ class _KubeletReader:
 
     def read_limit_hits(self) -> _ByPod:
         """Read `PodSeries.LIMIT_HITS`. The kernel counts a hit either for the pod or for the container."""
-        metric = "container_memory_failcnt"
-        samples = [series for level in (WHOLE_POD, CONTAINERS) for series in self._query(metric, "", (level,))]
-        return self._combine(metric, samples)
+        hits: _ByPod = {}
+        # The first counter is always zero on cgroup v2. Only recent versions of cAdvisor have the second.
+        for metric in ("container_memory_failcnt", "container_memory_events_max_total"):
+            samples = [series for level in (WHOLE_POD, CONTAINERS) for series in self._query(metric, "", (level,))]
+            for pod, rates in self._combine(metric, samples).items():
+                hits[pod] = np.fmax(hits.get(pod, rates), rates)
+        return hits
 
     def read_container_rss(self) -> dict[str, dict[str, Floats]]:
         """Return `NodeTimeline.container_rss`."""

@@ -32,6 +32,7 @@ _UPSTREAMS: Final = tuple(
         r"(?P<name>[a-z0-9-]{5,191})@kubernetes(?:crd|gateway)?",  # Traefik
         r"(?P<name>[a-z0-9.-]{7,255})@kubernetes(?P<ingress>ingressnginx)",  # Traefik in place of ingress-nginx
         r"(?:http|grpc)route/(?P<name>[a-z0-9-]+/[a-z0-9-]+)/rule/(?P<rule>\d+)",  # Envoy Gateway
+        r"service/(?P<name>[a-z0-9-]+/[a-z0-9-]+)/\d+(?:/\w+)?",  # Envoy Gateway with mergeBackends
         r"(?P<name>[a-z0-9-]+_[a-z0-9-]+)_\d+",  # Contour
     )
 )

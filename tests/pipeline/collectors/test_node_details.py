@@ -42,6 +42,18 @@ def test_an_eviction_has_the_resource_of_its_signal(counter: N, resource: str) -
     assert [incident.resource for incident in find_incidents(timeline)] == [resource]
 
 
+def test_hits_of_the_memory_limit_are_read_on_cgroup_v2() -> None:
+    node = SketchedNode()
+    node.add(WEB)
+    node.series[N.OOM_KILLS] = 1.0 * (np.arange(120) == 100)
+    series = list(export_series(node.build()))
+    [(_, labels, times, _)] = [each for each in series if each[0] == "container_cpu_usage_seconds_total"]
+    series.append(("container_memory_failcnt", labels, times, 0 * times))
+    series.append(("container_memory_events_max_total", labels, times, 60.0 * (np.arange(120) >= 100)))
+    [timeline] = read_timelines(series, GRID)
+    assert np.nansum(timeline[P.LIMIT_HITS]) * timeline.step_s == pytest.approx(60)
+
+
 def test_an_eviction_is_not_dated_by_an_earlier_exit() -> None:
     series = list(export_series(sketch_eviction(N.MEMORY_EVICTIONS).build()))
     [(_, labels, times, ones)] = [each for each in series if each[0] == "kube_pod_status_reason"]

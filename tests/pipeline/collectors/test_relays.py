@@ -67,6 +67,8 @@ def _list_services(*names: str) -> ClusterObjects:
         ("web-shop-cart-80@kubernetesingressnginx", None),
         ("web-shop_cart-v2_80", "web-shop/cart-v2"),
         ("grpcroute/web-shop/cart/rule/0", "web-shop/cart"),
+        ("service/web-shop/cart-v2/80/http", "web-shop/cart-v2"),
+        ("backend/web-shop/cart/80/http", None),
         ("web-shop-cart-v1-80@kubernetes", None),  # deleted
         ("web-shop-pay-80@kubernetes", None),  # in either namespace
         ("web-shop-cart-80@file", None),
