@@ -130,8 +130,8 @@ def match_columns(where: object, names: Iterable[str], schema: pa.Schema) -> lis
 
 def _respell(names: Iterable[str], schema: pa.Schema) -> list[str]:
     """Replace the names that differ from a schema's only in letter case, spaces, dashes and underscores."""
-    known = {name.replace("_", ""): name for name in schema.names}
-    return [known.get(re.sub(r"[-_\s]", "", name.lower()), name) for name in names]
+    spellings = {name.replace("_", ""): name for name in schema.names}
+    return [spellings.get(re.sub(r"[-_\s]", "", name.lower()), name) for name in names]
 
 
 def _read_parquet(file: Path, schema: pa.Schema) -> RawTable:

@@ -12,6 +12,7 @@ import numpy as np
 from featurestore.array_types import Floats
 from featurestore.records.interference_classes import MIN_SCORE, ClassSource, InterferenceClass
 from rules.view.function_arrays import MEDIUM
+from rules.view.running_pods import IDLE_CONCURRENCY
 from rules.view.view import View
 
 
@@ -24,11 +25,14 @@ class Traits(NamedTuple):
     Attributes:
         duration_ms: The duration without interference. A median would include the slowdowns, and so understate the
             harm to a function that slows itself: its longer activations overlap more, which lengthens them again.
+        min_concurrency: The lowest concurrency with which a pod counts. Users import classes for the functions that
+            rarely run, and their measured concurrency would leave such a class without any effect.
     """
 
     sensitivity: Floats
     pressure: Floats
     duration_ms: Floats
+    min_concurrency: Floats
 
 
 def get_traits(view: View) -> Traits:
@@ -46,10 +50,14 @@ def _collect_traits(view: View) -> Traits:
     is_function = ~functions.is_workload
     sensitivity = _apply_imported_classes(sensitivity, pressure[is_function], InterferenceClass.SENSITIVE, view)
     pressure = _apply_imported_classes(pressure, sensitivity[is_function], InterferenceClass.NOISY, view)
+    min_concurrency = np.zeros(len(functions))
+    for side in (InterferenceClass.SENSITIVE, InterferenceClass.NOISY):
+        min_concurrency[_group_by_class(side, view)[ClassSource.IMPORTED, True]] = IDLE_CONCURRENCY
     return Traits(
         sensitivity=sensitivity * is_function,
         pressure=pressure * is_function,
         duration_ms=np.exp(_fill_with_mean(np.log(duration_ms), 0.0)),
+        min_concurrency=min_concurrency,
     )
 
 
@@ -58,12 +66,7 @@ def _apply_imported_classes(factors: Floats, partners: Floats, side: Interferenc
 
     If none is measured, it moves to the threshold of the class, given the `partners`' opposite factors.
     """
-    groups = defaultdict[tuple[str, bool], list[int]](list)
-    for name, profile in view.snapshot.profiles.items():
-        function = view.functions.index.get(name)
-        if function is not None and not view.functions.is_workload[function]:
-            is_high = profile["interference_class"] in (side, InterferenceClass.BOTH)
-            groups[profile["class_source"], is_high].append(function)
+    groups = _group_by_class(side, view)
     if not partners.any():
         return factors
     result = factors.copy()
@@ -73,6 +76,17 @@ def _apply_imported_classes(factors: Floats, partners: Floats, side: Interferenc
         typical = factors[measured].mean() if measured else MIN_SCORE / partners.mean()
         result[imported] = limit(factors[imported], typical)
     return result
+
+
+def _group_by_class(side: InterferenceClass, view: View) -> defaultdict[tuple[str, bool], list[int]]:
+    """Group the functions by the source of their class, and by whether it includes a side."""
+    groups = defaultdict[tuple[str, bool], list[int]](list)
+    for name, profile in view.snapshot.profiles.items():
+        function = view.functions.index.get(name)
+        if function is not None and not view.functions.is_workload[function]:
+            is_high = profile["interference_class"] in (side, InterferenceClass.BOTH)
+            groups[profile["class_source"], is_high].append(function)
+    return groups
 
 
 def _fill_with_mean(values: Floats, default: float) -> Floats:
@@ -93,9 +107,15 @@ def predict_slowdowns(function: int, view: View) -> tuple[Floats, Floats]:
 
 def _sum_by_node(traits: Traits, view: View) -> tuple[Floats, ...]:
     """Sum the pressure of the running activations, and the weighted sensitivity of those that start in 1 ms."""
-    function, entries = view.pods.running.flatten()
     exposure = traits.sensitivity * view.functions.importance / MEDIUM / traits.duration_ms
+    return sum_over_activations(view, traits.pressure, exposure)
+
+
+def sum_over_activations(view: View, *by_function: Floats) -> tuple[Floats, ...]:
+    """Sum each array of the functions' values by node, weighted by the concurrency there."""
+    function, entries = view.pods.running.flatten()
+    concurrency = np.maximum(entries.concurrency, entries.pods * get_traits(view).min_concurrency.take(function))
     return tuple(
-        np.bincount(entries.node, entries.concurrency * values.take(function), len(view.nodes)).astype(np.float64)
-        for values in (traits.pressure, exposure)
+        np.bincount(entries.node, concurrency * values.take(function), len(view.nodes)).astype(np.float64)
+        for values in by_function
     )

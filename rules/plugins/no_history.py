@@ -13,6 +13,7 @@ from featurestore.records.interference_classes import MIN_SCORE, SIDES, Interfer
 from rules.framework.advice import Advice, Expression, NodeMetric, PodTerm, Reason, Term, empty_advice
 from rules.framework.request import Request
 from rules.framework.score_scaling import grades_to_scores
+from rules.plugins.factor_slowdowns import sum_over_activations
 from rules.view.function_arrays import LEVELS, RESOURCES, Functions
 from rules.view.policy_settings import Policy
 from rules.view.view import View
@@ -82,8 +83,7 @@ def _score_nodes(view: View, demand: Floats) -> tuple[Floats, Floats, Floats]:
     pod_counts = np.bincount(entries.node, entries.pods * is_function, len(view.nodes)).astype(np.float64)
     overlap = (_demands_of(view.functions)[function] @ demand) * is_function
     contention = np.bincount(entries.node, entries.concurrency * overlap, len(view.nodes))
-    typical = _typical_slowdowns(view)[function] * is_function
-    slowdowns = np.bincount(entries.node, entries.concurrency * typical, len(view.nodes)).astype(np.float64)
+    [slowdowns] = sum_over_activations(view, _typical_slowdowns(view) * ~view.functions.is_workload)
     grades = np.where(pod_counts == 0, 1.0, 0.99 / (1.0 + contention + slowdowns))
     return pod_counts, slowdowns, grades_to_scores("interference", grades)
 

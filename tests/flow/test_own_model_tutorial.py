@@ -1,5 +1,6 @@
 """Follow docs/tutorials/own-model.md as written."""
 
+import csv
 import re
 import shlex
 from pathlib import Path
@@ -49,6 +50,15 @@ def test_each_step_prints_what_the_tutorial_shows(
     history = store.read("profile_history").query("workload == 'generated/encoder-20'")
     assert list(history["class_source"] == "imported") == [False, True]
 
+    pod = (tmp_path / "pod.yaml").read_text()
+    (tmp_path / "known.yaml").write_text(re.sub(r"(openwhisk/action: )[\w-]+", r"\1api-00", pod))
+
+    def read_scores(manifest: str) -> dict[str, float]:
+        capsys.readouterr()
+        assert main(["recommend", "-f", manifest, "-o", "csv"]) == 0
+        return {row["node"]: float(row["score"]) for row in csv.DictReader(capsys.readouterr().out.splitlines())}
+
+    with_class = {manifest: read_scores(manifest)["node-1"] for manifest in ("pod.yaml", "known.yaml")}
     (tmp_path / "more.csv").write_text("function,interference_class\ngenerated/encoder-20,unknown\ntypo,noisy\n")
     assert main(["import", "profiles", "more.csv", "--cluster", "generated"]) == 0
     assert main(["learn"]) == 0
@@ -56,3 +66,5 @@ def test_each_step_prints_what_the_tutorial_shows(
     profiles = store.read("profiles").set_index("workload")
     assert profiles.loc["generated/encoder-20", "class_source"] != "imported"
     assert "typo" not in profiles.index
+    for manifest, score in with_class.items():
+        assert read_scores(manifest)["node-1"] > score + 0.1, "the imported class had lowered the score"
