@@ -18,14 +18,15 @@ from msgspec.structs import replace
 
 from diagnosis.facts.circumstances import History, add_measurements, read_history
 from diagnosis.findings import acceptance
+from diagnosis.findings.joining import join_statuses
 from diagnosis.findings.ranking import Evidence, build_findings, rank_findings
-from diagnosis.findings.status import Case, add_status, has_been_silent, list_unsupported
+from diagnosis.findings.status import Case, decide_statuses, has_been_silent, list_unsupported
 from diagnosis.harm.course import Course, read_courses
 from diagnosis.harm.impact import list_felt, rate_harm
 from diagnosis.harm.loss_rows import select_loss
 from diagnosis.place.dependencies import add_callers_cost, link_dependencies, list_origins
 from diagnosis.problems.alerts import AlertOptions, update_alerts
-from diagnosis.problems.grouping import add_problems, join_findings, link_actions
+from diagnosis.problems.grouping import group_problems, join_findings, link_actions
 from diagnosis.problems.published import judge_evidence
 from diagnosis.problems.steps import insert_steps
 from diagnosis.proofs import baseline_check, changes, obstacles
@@ -36,7 +37,7 @@ from featurestore.records.hourly_loss import RETENTION, REVISED_PERIOD
 from featurestore.records.load_curves import LoadCurve, read_curves
 from featurestore.records.memory import Memory
 from featurestore.records.problems import Alert
-from featurestore.records.proofs import Proof
+from featurestore.records.proofs import Proof, Reference
 from featurestore.store import window_queries
 from featurestore.store.database import Store
 from featurestore.store.workload_peaks import measure_peaks
@@ -140,85 +141,123 @@ def assess(evidence: Evidence, windows: pa.Table, options: AssessmentOptions) ->
     return complete_findings(findings, evidence, windows, dataclasses.replace(options, baseline=baseline))
 
 
+@dataclass(frozen=True, kw_only=True)
+class _Inputs:
+    """What the stages read. None of them changes it.
+
+    Attributes:
+        evidence: The results of the fits and the incidents.
+        loss: Its hourly loss in the reported period.
+        history: The windows.
+        excess: The pods that use far more memory than they request, by workload.
+        cluster: The cluster's objects, if anything needs them.
+        api_note: Why those could not be read, or "".
+        options: The caller's options.
+    """
+
+    evidence: Evidence
+    loss: pa.Table
+    history: History
+    excess: Mapping[str, list[MemoryExcess]]
+    cluster: Cluster | None
+    api_note: str
+    options: AssessmentOptions
+
+    @property
+    def earlier(self) -> Findings:
+        """The result of the earlier scan, or of the service's last assessment."""
+        return self.options.baseline or self.options.previous or Findings()
+
+
 def complete_findings(built: Findings, evidence: Evidence, windows: pa.Table, options: AssessmentOptions) -> Findings:
     """Apply the stages of `assess` that follow `build_findings`."""
-    earlier = options.baseline or options.previous or Findings()
-    loss = select_loss(evidence.loss, evidence.period or _ALL_TIME)
+    inputs = _read_inputs(built, evidence, windows, options)
+    history = inputs.history
+    findings, unfelt = _gather_evidence(built, inputs)
+    state = describe_state(findings, inputs.cluster, history.memory_peaks)
+    memory = _update_changes(options.memory or Memory.of(inputs.earlier), state, history, inputs.earlier.until)
 
-    # Measure the circumstances, and link the findings that have one cause. They then hold all evidence.
+    # Each of these results refers to the findings by their IDs.
+    courses = read_courses(findings.all_causes, evidence.loss, evidence.incidents, evidence.period)
+    tests = FixTests(findings, courses, evidence.loss, evidence.incidents, history.measurements)
+    prover = Prover(tests, memory, partial(known_changes.find_remedy, state), inputs.cluster is not None, unfelt)
+    proofs = prover.prove(findings.all_causes)
+    references = _measure_references(findings, proofs, tests, options)
+    cases = _list_cases(findings, courses, proofs, references, state, memory, inputs)
+    statuses = decide_statuses(cases)
+
+    # These read the findings as users see them.
+    shown = rank_findings(findings.with_causes(join_statuses(cases, statuses)))
+    acceptances = _read_acceptances(shown, inputs)
+    report = replace(
+        shown,
+        problems=group_problems(shown),
+        baseline=options.baseline and baseline_check.compare_scans(options.baseline, shown, tests, history),
+        acceptances=acceptances.records,
+        accepted_annotations=acceptances.annotations,
+        changes=memory.changes,
+        settings=memory.settings,
+    )
+    alerts = _list_alerts(report, memory, inputs)
+    options.save_states(replace(report, alerts=alerts, chosen_fixes=memory.chosen_fixes))
+    return replace(_add_plans(report, memory, inputs), alerts=alerts)
+
+
+def _read_inputs(built: Findings, evidence: Evidence, windows: pa.Table, options: AssessmentOptions) -> _Inputs:
     claims = list_claims(evidence.incidents, _ALL_TIME)
     history = read_history(built, mark_windows(windows, claims), options.memory_peaks)
     excess = _find_excess(history, evidence.period, options)
     cluster, api_note = _read_cluster(built, history, options, has_risks=bool(excess))
-    nodes = cluster.state.nodes if cluster else ()
-    kept = earlier if options.keeps_measurements else None
-    measured = add_measurements(built, history, options.functions, nodes, kept)
-    unfelt = {name for name, rating in rate_harm(measured.all_causes, loss).items() if rating.level is None}
-    findings = _link_findings(measured, evidence, unfelt, options)
-
-    # Find the changes, and test them.
-    state = describe_state(findings, cluster, history.memory_peaks)
-    courses = read_courses(findings.all_causes, evidence.loss, evidence.incidents, evidence.period)
-    tests = FixTests(findings, courses, evidence.loss, evidence.incidents, history.measurements)
-    memory = _update_changes(options.memory or Memory.of(earlier), state, history, earlier.until)
-    prover = Prover(tests, memory, partial(known_changes.find_remedy, state), cluster is not None, unfelt)
-    proofs = prover.prove(findings.all_causes)
-
-    # Decide the status, and join the results into problems.
-    tested = [_add_proof(each, proofs[each.id], tests, options) for each in findings.all_causes]
-    cases = _list_cases(findings.with_causes(tested), courses, state, history, evidence, memory, options)
-    judged = add_problems(rank_findings(add_status(findings, cases)))
-    with_changes = replace(judged, changes=memory.changes, settings=memory.settings)
-    check = options.baseline and baseline_check.compare_scans(options.baseline, with_changes, tests, history)
-    accepted = _apply_acceptances(replace(with_changes, baseline=check), cluster, api_note, options)
-    report = replace(accepted, alerts=_list_alerts(accepted, evidence, loss, history, cluster, memory, options))
-    options.save_states(replace(report, chosen_fixes=memory.chosen_fixes))
-
-    # Make the plan.
-    planned = _plan_services(report, evidence, history, cluster, memory, options)
-    risks = list_risks(build_state(planned, cluster, history.memory_peaks), excess) if excess else planned.risks
-    notes = [api_note, *planned.notes] if api_note and planned.plan else planned.notes
-    return link_actions(_plan_functions(replace(planned, risks=risks, notes=notes), options))
+    return _Inputs(
+        evidence=evidence,
+        loss=select_loss(evidence.loss, evidence.period or _ALL_TIME),
+        history=history,
+        excess=excess,
+        cluster=cluster,
+        api_note=api_note,
+        options=options,
+    )
 
 
-def _link_findings(findings: Findings, evidence: Evidence, unfelt: set[str], options: AssessmentOptions) -> Findings:
+def _gather_evidence(built: Findings, inputs: _Inputs) -> tuple[Findings, set[str]]:
+    """Measure the circumstances, and link the findings with one cause. Also return the IDs of the unfelt ones."""
+    options = inputs.options
+    nodes = inputs.cluster.state.nodes if inputs.cluster else ()
+    kept = inputs.earlier if options.keeps_measurements else None
+    measured = add_measurements(built, inputs.history, options.functions, nodes, kept)
+    ratings = rate_harm(measured.all_causes, inputs.loss, proofs={})
+    unfelt = {name for name, rating in ratings.items() if rating.level is None}
     solved = [each for each in (options.previous or Findings()).all_causes if each.is_solved]
-    linked = link_dependencies(findings, unfelt, solved)
-    return add_callers_cost(join_findings(linked, evidence.incidents, unfelt, solved))
+    linked = link_dependencies(measured, unfelt, solved)
+    return add_callers_cost(join_findings(linked, inputs.evidence.incidents, unfelt, solved)), unfelt
 
 
-def _add_proof(finding: Finding, proof: Proof | None, tests: FixTests, options: AssessmentOptions) -> Finding:
-    """A scan also keeps the reference for a later scan. The service has its memory instead."""
-    before = finding.before if options.alerting else tests.measure_reference(finding, proof)
-    return replace(finding, proof=proof, before=before)
+def _measure_references(
+    findings: Findings, proofs: Mapping[str, Proof | None], tests: FixTests, options: AssessmentOptions
+) -> dict[str, Reference | None]:
+    """Only a scan keeps references for a later scan. The service has its memory instead."""
+    if options.alerting:
+        return {}
+    return {each.id: tests.measure_reference(each, proofs[each.id]) for each in findings.all_causes}
 
 
-def _apply_acceptances(
-    findings: Findings, cluster: Cluster | None, api_note: str, options: AssessmentOptions
-) -> Findings:
-    if cluster:
+def _read_acceptances(findings: Findings, inputs: _Inputs) -> acceptance.Acceptances:
+    options = inputs.options
+    if cluster := inputs.cluster:
         read_annotation = partial(_read_accepted, cluster)
-        earlier = options.baseline or options.previous
-        return acceptance.add_acceptances(findings, read_annotation, cluster.state.uid, options.functions, earlier)
-    if api_note and options.previous:
+        uid = cluster.state.uid
+        return acceptance.read_acceptances(findings, read_annotation, uid, options.functions, inputs.earlier)
+    if inputs.api_note and options.previous:
         return acceptance.keep_acceptances(findings, options.previous)
-    return findings
+    return acceptance.Acceptances([], {})
 
 
-def _list_alerts(
-    findings: Findings,
-    evidence: Evidence,
-    loss: pa.Table,
-    history: History,
-    cluster: Cluster | None,
-    memory: Memory,
-    options: AssessmentOptions,
-) -> list[Alert]:
-    if options.alerting is None:
+def _list_alerts(findings: Findings, memory: Memory, inputs: _Inputs) -> list[Alert]:
+    if inputs.options.alerting is None:
         return []
-    own = _list_own_culprits(findings, cluster, options.alerting.own_namespace)
-    alerting = dataclasses.replace(options.alerting, measurements=history.measurements)
-    return update_alerts(findings, evidence.incidents, loss, memory.alerts, alerting, own)
+    alerting = dataclasses.replace(inputs.options.alerting, measurements=inputs.history.measurements)
+    own = _list_own_culprits(findings, inputs.cluster, alerting.own_namespace)
+    return update_alerts(findings, inputs.evidence.incidents, inputs.loss, memory.alerts, alerting, own)
 
 
 def _list_own_culprits(findings: Findings, cluster: Cluster | None, namespace: str) -> set[str]:
@@ -296,31 +335,35 @@ def _update_changes(memory: Memory, state: PlanState, history: History, last_rea
 def _list_cases(
     findings: Findings,
     courses: Mapping[str, Course],
+    proofs: Mapping[str, Proof | None],
+    references: Mapping[str, Reference | None],
     state: PlanState,
-    history: History,
-    evidence: Evidence,
     memory: Memory,
-    options: AssessmentOptions,
+    inputs: _Inputs,
 ) -> list[Case]:
     """Gather the evidence for each finding's status. Inherited delay has the obstacle of its origin."""
+    evidence = inputs.evidence
+    options = inputs.options
     causes = [replace(each, has_consent=is_accepted_harm(state, each)) for each in findings.all_causes]
-    period = evidence.period or _ALL_TIME
-    ratings = rate_harm(causes, select_loss(evidence.loss, period))
+    ratings = rate_harm(causes, inputs.loss, proofs)
     linked = {name for alert in memory.alerts for name in alert.linked}
     listed = linked | {finding.id for finding in (options.baseline or Findings()).all_causes}
-    if evidence.period:
+    if period := evidence.period:
         unfelt = [each for each in causes if ratings[each.id].level is None]
         listed |= list_felt(unfelt, select_loss(evidence.loss, Period(period.until - REVISED_PERIOD, period.until)))
     previous = {finding.id: finding for finding in (options.previous or Findings()).all_causes}
     earlier = previous or {finding.id: finding for finding in (options.baseline or Findings()).all_causes}
     reasons = {
-        each.id: _find_obstacle(each, courses[each.id], state, history, earlier.get(each.id)) for each in causes
+        each.id: _find_obstacle(each, courses[each.id], state, inputs.history, earlier.get(each.id))
+        for each in causes
     }
     cases = []
     for finding in causes:
         obstacle = reasons[finding.id] or reasons.get(getattr(finding, "linked_id", ""), "")
         case = Case(
             finding=finding,
+            proof=proofs[finding.id],
+            reference=references.get(finding.id),
             course=courses[finding.id],
             rating=ratings[finding.id],
             is_known=finding.id in listed,
@@ -347,14 +390,20 @@ def _read_load_curves(evidence: Evidence) -> dict[str, LoadCurve]:
     return read_curves(to_records(evidence.workloads.filter(["workload", "load_curve", "cpu_inflation"])))
 
 
-def _plan_services(
-    findings: Findings,
-    evidence: Evidence,
-    history: History,
-    cluster: Cluster | None,
-    memory: Memory,
-    options: AssessmentOptions,
-) -> Findings:
+def _add_plans(report: Findings, memory: Memory, inputs: _Inputs) -> Findings:
+    """Add the plans for services and functions and the risks, and give each problem its action."""
+    planned = _plan_services(report, memory, inputs)
+    risks = planned.risks
+    if inputs.excess:
+        risks = list_risks(build_state(planned, inputs.cluster, inputs.history.memory_peaks), inputs.excess)
+    notes = [inputs.api_note, *planned.notes] if inputs.api_note and planned.plan else planned.notes
+    return link_actions(_plan_functions(replace(planned, risks=risks, notes=notes), inputs.options))
+
+
+def _plan_services(findings: Findings, memory: Memory, inputs: _Inputs) -> Findings:
+    evidence = inputs.evidence
+    history = inputs.history
+    options = inputs.options
     unreported = None
     if is_reported := options.is_reported:
         unreported = judge_evidence(evidence, lambda workload: not is_reported(workload))
@@ -365,7 +414,7 @@ def _plan_services(
         load = read_cluster_load(history.windows, evidence.period, _read_load_curves(evidence))
     planned = add_plan(
         replace(findings, findings=of_services, other_causes=other_causes),
-        cluster,
+        inputs.cluster,
         unreported,
         history.memory_peaks,
         load=load,

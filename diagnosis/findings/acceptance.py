@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -28,6 +28,13 @@ ANNOTATION: Final = "colocation.internal/accepted"
 _SUGGESTED_PERIOD: Final = timedelta(days=30)
 _ENTRY: Final = re.compile(r"([0-9a-f]{16})=(\d{4}-\d\d-\d\d)")
 _MAX_ENTRIES: Final = 100
+
+
+class Acceptances(NamedTuple):
+    """`Findings.acceptances` and `Findings.accepted_annotations`."""
+
+    records: list[Acceptance]
+    annotations: dict[str, AcceptedAnnotation]
 
 
 def today() -> date:
@@ -49,13 +56,13 @@ def list_acceptable(findings: Findings) -> list[Subject]:
     return list(dict.fromkeys(subjects))
 
 
-def add_acceptances(
+def read_acceptances(
     findings: Findings,
     read_annotation: Callable[[str], str | None],
     cluster_uid: str,
     functions: Collection[str],
     earlier: Findings | None = None,
-) -> Findings:
+) -> Acceptances:
     """Give each subject its ID and its date.
 
     Args:
@@ -107,20 +114,20 @@ def add_acceptances(
             )
             annotations[victim] = replace(annotation, problem=problem)
     annotations = {victim: value for victim, value in annotations.items() if value.dates or value.problem}
-    return replace(findings, acceptances=acceptances, accepted_annotations=annotations)
+    return Acceptances(acceptances, annotations)
 
 
 def _list_ids_in_use(findings: Findings, earlier: Findings) -> dict[Subject, str]:
-    accepted = keep_acceptances(findings, earlier)
-    return {subject: record.id for subject, record in index_acceptances(accepted).items() if record.until}
+    kept = keep_acceptances(findings, earlier).records
+    return {_identify(record): record.id for record in kept if record.until}
 
 
-def keep_acceptances(findings: Findings, previous: Findings) -> Findings:
+def keep_acceptances(findings: Findings, previous: Findings) -> Acceptances:
     """Keep the earlier acceptances while the annotations cannot be read, unless the harm has become disruptive."""
     escalated = _list_disruptive(findings) - _list_disruptive(previous)
     subjects = set(list_acceptable(findings)) - escalated
     acceptances = [record for subject, record in index_acceptances(previous).items() if subject in subjects]
-    return replace(findings, acceptances=acceptances, accepted_annotations=previous.accepted_annotations)
+    return Acceptances(acceptances, previous.accepted_annotations)
 
 
 def _list_disruptive(findings: Findings) -> set[Subject]:
@@ -134,10 +141,11 @@ def _sign(key: str, text: str) -> str:
 
 def index_acceptances(findings: Findings) -> dict[Subject, Acceptance]:
     """Return the acceptances by subject."""
-    return {
-        Subject(Cause.NEIGHBOUR, record.victim, record.aggressor, kind=record.kind): record
-        for record in findings.acceptances
-    }
+    return {_identify(record): record for record in findings.acceptances}
+
+
+def _identify(record: Acceptance) -> Subject:
+    return Subject(Cause.NEIGHBOUR, record.victim, record.aggressor, kind=record.kind)
 
 
 def list_accepted(findings: Findings) -> dict[Subject, date]:

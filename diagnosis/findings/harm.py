@@ -11,9 +11,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from diagnosis.findings.status import rate_period
+from diagnosis.findings.joining import join_ratings
 from diagnosis.harm.course import Span, join_spans
-from diagnosis.harm.impact import rate_harm
+from diagnosis.harm.impact import Rating, rate_harm
 from diagnosis.harm.loss_rows import NAMES, index_subjects, select_causes, select_loss
 from diagnosis.place.dependencies import add_callers_cost
 from featurestore.arrow_conversion import to_frame, to_records
@@ -132,10 +132,16 @@ def find_main_origin(findings: Sequence[Finding]) -> str:
 
 
 def add_harm(findings: Findings, loss: pa.Table, period: Period) -> Findings:
-    """Make judged findings report a period, given rows of `HOURLY_LOSS`. Their states and plan stay the same."""
+    """Make joined findings report a period, given rows of `HOURLY_LOSS`. Their states and plan stay the same."""
+    return join_ratings(*measure_period(findings, loss, period))
+
+
+def measure_period(findings: Findings, loss: pa.Table, period: Period) -> tuple[Findings, dict[str, Rating]]:
+    """Return joined findings with their harm in a period, and their ratings by ID."""
     loss = select_loss(loss, period)
-    findings = add_callers_cost(sum_harm(findings, loss, period))
-    return rate_period(findings, rate_harm(findings.all_causes, loss))
+    summed = add_callers_cost(sum_harm(findings, loss, period))
+    proofs = {finding.id: finding.proof for finding in summed.all_causes}
+    return summed, rate_harm(summed.all_causes, loss, proofs)
 
 
 def sum_harm(findings: Findings, loss: pa.Table, period: Period) -> Findings:

@@ -7,16 +7,14 @@ import dataclasses
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Final
-
-from msgspec.structs import replace
+from typing import Any, Final, NamedTuple
 
 from diagnosis.harm.course import PLANNED_FOR, Course
 from diagnosis.harm.impact import Rating
 from featurestore.records.finding_parts import FindingState, Severity
 from featurestore.records.findings import Crowding, Dependency, Finding, Findings, Unexplained
 from featurestore.records.hourly_loss import HOUR, RETENTION
-from featurestore.records.proofs import FixVerdict, Proof, write_receipt
+from featurestore.records.proofs import FixVerdict, Proof, Reference
 
 #: The fields that a withdrawn finding keeps: its workloads, place and times.
 _IDENTITY: Final = (
@@ -42,7 +40,9 @@ class Case:
     """The evidence on one finding.
 
     Attributes:
-        finding: The finding, with its harm, its proof and its victim's consent.
+        finding: The finding, with its harm and its victim's consent.
+        proof: The test of the change that has fixed it, or of the last attempt to.
+        reference: Its harm as a later ``scan --baseline`` compares it.
         course: When it did harm.
         rating: How much its victim felt in the reported period.
         is_known: Whether it was felt in the last week, or an alert or an earlier scan has shown it.
@@ -50,10 +50,12 @@ class Case:
         is_unprotected: Whether its victim would still be the first to die in a shortage without this culprit.
         is_supported: Whether the newest data shows it. Otherwise only the service remembers it.
         was_silent: Whether it could not alert at the last assessment, and has done no harm since.
-        has_listed_problem: Whether any finding of its problem is listed. `add_status` fills this in.
+        has_listed_problem: Whether any finding of its problem is listed. `decide_statuses` fills this in.
     """
 
     finding: Finding
+    proof: Proof | None = None
+    reference: Reference | None = None
     course: Course = dataclasses.field(default_factory=Course)
     rating: Rating = dataclasses.field(default_factory=Rating)
     is_known: bool = False
@@ -66,7 +68,7 @@ class Case:
     @property
     def verdict(self) -> FixVerdict | None:
         """The verdict on its change, if it has one."""
-        return self.finding.proof.verdict if self.finding.proof else None
+        return self.proof.verdict if self.proof else None
 
     @property
     def is_fixed(self) -> bool:
@@ -76,22 +78,22 @@ class Case:
     @property
     def is_apart(self) -> bool:
         """Whether that is because the two run on different nodes."""
-        return self.is_fixed and bool(self.finding.proof and self.finding.proof.is_apart)
+        return self.is_fixed and bool(self.proof and self.proof.is_apart)
 
     @property
     def is_deliberate(self) -> bool:
         """Whether somebody has probably tried to fix it."""
-        return bool(self.finding.proof and self.finding.proof.change.is_deliberate)
+        return bool(self.proof and self.proof.change.is_deliberate)
 
     @property
     def is_attempt(self) -> bool:
         """Whether that is so, or its change was what the plan had advised."""
-        return self.is_deliberate or bool(self.finding.proof and self.finding.proof.promise)
+        return self.is_deliberate or bool(self.proof and self.proof.promise)
 
     @property
     def is_untested(self) -> bool:
         """Whether a change awaits its test, and no hour since then had any harm."""
-        proof = self.finding.proof
+        proof = self.proof
         if proof is None or proof.verdict is not FixVerdict.TOO_EARLY:
             return False
         return self.course.last_seen is None or self.course.last_seen <= proof.change.at + HOUR
@@ -99,7 +101,7 @@ class Case:
     @property
     def is_remedied(self) -> bool:
         """Whether the plan expects that change to end the harm."""
-        return self.is_untested and bool(self.finding.proof and self.finding.proof.change.is_remedy)
+        return self.is_untested and bool(self.proof and self.proof.change.is_remedy)
 
     @property
     def is_quiet(self) -> bool:
@@ -111,6 +113,25 @@ class Case:
     def stays_listed(self) -> bool:
         """Whether it is listed in any period, because falling below a threshold is no proof."""
         return self.is_known or self.is_deliberate or not self.is_supported
+
+
+class Grade(NamedTuple):
+    """The part of a status that depends on the reported period."""
+
+    severity: Severity
+    is_listed: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class Status:
+    """What `RULES` decide for one case. `featurestore.records.findings` describes the fields."""
+
+    grade: Grade
+    state: FindingState
+    since: datetime | None
+    needs_action: bool
+    may_alert: bool
+    obstacle: str
 
 
 @dataclass(frozen=True)
@@ -162,71 +183,43 @@ def _decide(case: Case, column: str) -> Any:
     return next(value for rule in RULES if (value := getattr(rule, column)) is not None and rule.applies(case))
 
 
-def add_status(findings: Findings, cases: Sequence[Case]) -> Findings:
-    """Replace the findings by those of the cases, each with its status."""
+def decide_statuses(cases: Sequence[Case]) -> dict[str, Status]:
+    """Return the status of each case by the ID of its finding."""
     listed = [case.finding for case in cases if _decide(case, "is_listed")]
     # A call that only the caller reports must not change the status of another workload's finding.
     problems = {each.problem_id for each in listed if not isinstance(each, Dependency) or each.is_confirmed}
     ids = {finding.id for finding in listed}
-    judged = []
+    statuses = {}
     for case in cases:
         has_listed_problem = case.finding.id in ids or case.finding.problem_id in problems
-        judged.append(judge(dataclasses.replace(case, has_listed_problem=has_listed_problem)))
-    return findings.with_causes(judged)
+        statuses[case.finding.id] = decide_status(dataclasses.replace(case, has_listed_problem=has_listed_problem))
+    return statuses
 
 
-def judge(case: Case) -> Finding:
-    """Return a case's finding with its status."""
-    finding = _rate(case)
+def decide_status(case: Case) -> Status:
+    """Return the status of one case."""
     course = case.course
-    proof = finding.proof
     state = _decide(case, "state")
-    changed_at = proof.change.at if proof else None
+    changed_at = case.proof.change.at if case.proof else None
     starts = {
         FindingState.NOT_MEASURED: course.known_until,
         FindingState.QUIET: course.last_seen or course.since,
         FindingState.ACTIVE: course.since,
         FindingState.WITHDRAWN: course.since,
     }
-    return replace(
-        finding,
+    return Status(
+        grade=decide_grade(case),
         state=state,
         since=starts.get(state, changed_at),
-        first_seen=course.first_seen,
-        last_seen=course.last_seen,
-        stays_listed=case.stays_listed,
         needs_action=_decide(case, "needs_action"),
         may_alert=_decide(case, "may_alert"),
         obstacle=_decide(case, "obstacle") or case.obstacle,
-        change=proof.change if proof else None,
-        receipt=write_receipt(proof, finding.victim, finding.harm.latency_s) if proof and case.is_fixed else None,
     )
 
 
-def rate_period(findings: Findings, ratings: Mapping[str, Rating]) -> Findings:
-    """Give judged findings the severity and listing of another period. Their states and their plan stay the same."""
-    cases = (
-        Case(finding=each, rating=ratings.get(each.id, Rating()), is_known=each.stays_listed or each.is_withdrawn)
-        for each in findings.all_causes
-    )
-    return findings.with_causes(list(map(_rate, cases)))
-
-
-def _rate(case: Case) -> Finding:
-    harm = case.finding.harm
-    if slowdown := case.rating.own:
-        harm = replace(harm, seconds=slowdown.seconds, request_share=slowdown.request_share)
-        if slowdown.latency_s:
-            usual_s, slowed_s = slowdown.latency_s
-            harm = replace(harm, usual_latency_s=usual_s, latency_s=slowed_s, slowdown=slowed_s / usual_s - 1)
-    return replace(
-        case.finding,
-        harm=harm,
-        impact=case.rating.impact,
-        worst_times=case.rating.worst_times,
-        severity=_decide(case, "severity"),
-        is_background=not _decide(case, "is_listed"),
-    )
+def decide_grade(case: Case) -> Grade:
+    """Return the severity and the listing of a case, for which only its finding and its rating are needed."""
+    return Grade(_decide(case, "severity"), _decide(case, "is_listed"))
 
 
 def has_been_silent(previous: Finding | None, course: Course) -> bool:
@@ -269,6 +262,6 @@ def _recall(finding: Finding, proof: Proof | None, reason: str | None, now: date
     since = finding.since if finding.is_withdrawn else now
     course = Course(first_seen=finding.first_seen, last_seen=finding.last_seen, since=since)
     if finding.is_solved and proof:
-        return Case(finding=type(finding)(**identity, proof=proof), course=course, is_supported=False)
+        return Case(finding=type(finding)(**identity), proof=proof, course=course, is_supported=False)
     obstacle = f"The newest data no longer supports this finding{f': {reason}' if reason else ''}."
     return Case(finding=type(finding)(**identity), course=course, obstacle=obstacle, is_supported=False)

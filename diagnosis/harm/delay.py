@@ -25,7 +25,6 @@ from featurestore.records.causes import Cause
 from featurestore.records.findings import Finding
 from featurestore.records.hourly_loss import SERVICES, Remainder
 from featurestore.records.impact import IMPACT, Spell
-from featurestore.records.proofs import FixVerdict
 
 
 class FindingGroup(NamedTuple):
@@ -186,10 +185,9 @@ class Delay:
         usual_s = self.usual.look_up(self.minutes)
         return 1 + self.lost_s / np.where(usual_s > 0, usual_s, np.inf)
 
-    def measure_slowdown(self, findings: Sequence[Finding]) -> Slowdown:
-        """Describe the delay of some findings by a latency and a duration. What their fix has left is not counted."""
-        fixes = [each.proof.change.at for each in findings if each.proof and each.proof.verdict is FixVerdict.FIXED]
-        is_counted = 60 * self.minutes < (max(fixes).timestamp() if len(fixes) == len(findings) else math.inf)
+    def measure_slowdown(self, fixed_at: datetime | None) -> Slowdown:
+        """Describe the delay by a latency and a duration. What a fix has left is not counted."""
+        is_counted = 60 * self.minutes < (fixed_at.timestamp() if fixed_at else math.inf)
         if not is_counted.any():
             return Slowdown(None)
         is_slow = self._flag_worst_times(is_counted)

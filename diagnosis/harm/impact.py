@@ -7,6 +7,7 @@ to each of those findings.
 import dataclasses
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -17,6 +18,7 @@ from featurestore.records.causes import CAUSES, Cause
 from featurestore.records.finding_parts import Severity, WorstTimes
 from featurestore.records.findings import CpuLimit, Finding, NoisyNeighbour
 from featurestore.records.impact import IMPACT
+from featurestore.records.proofs import FixVerdict, Proof
 from featurestore.records.verdicts import PRESSURES
 from pipeline.formats import format_duration, format_share
 from pipeline.objects.workloads import is_batch
@@ -42,8 +44,8 @@ class Rating(NamedTuple):
     own: Slowdown | None = None
 
 
-def rate_harm(findings: Sequence[Finding], loss: pa.Table) -> dict[str, Rating]:
-    """Return the ratings by ID, given the findings' harm and the rows from which it is summed."""
+def rate_harm(findings: Sequence[Finding], loss: pa.Table, proofs: Mapping[str, Proof | None]) -> dict[str, Rating]:
+    """Return the ratings by ID, given the findings' harm, the rows from which it is summed, and their proofs."""
     members = group_findings(findings)
     delays = Delays(findings, loss)
     ratings: dict[str, Rating] = {}
@@ -57,18 +59,26 @@ def rate_harm(findings: Sequence[Finding], loss: pa.Table) -> dict[str, Rating]:
         level = _pick_worst([level, rate_delay(own, delay)])
         if level is None and not delay.is_waiting:
             background[group.victim][group] = delay
-        slowdown = delay.measure_slowdown(own)
+        slowdown = delay.measure_slowdown(_date_fix(own, proofs))
         times = WorstTimes(
             seconds=slowdown.seconds, latency_s=slowdown.latency_s, remark=_remark(own, delay, slowdown)
         )
         rating = Rating(float(delay.measure_impacts().max()), level, times, slowdown)
         for finding in own:
             part = delays.measure([finding]) if len(own) > 1 else delay
-            ratings[finding.id] = rating._replace(own=part.measure_slowdown([finding]) if part else None)
+            of_part = part.measure_slowdown(_date_fix([finding], proofs)) if part else None
+            ratings[finding.id] = rating._replace(own=of_part)
     for of_victim in background.values():
         for finding in (each for group in _list_parts_of_large_harm(of_victim) for each in members[group]):
             ratings[finding.id] = ratings[finding.id]._replace(level=Severity.INFO)
     return ratings
+
+
+def _date_fix(findings: Sequence[Finding], proofs: Mapping[str, Proof | None]) -> datetime | None:
+    """Return when the last of some findings was fixed, or None unless all of them are."""
+    own = (proofs.get(finding.id) for finding in findings)
+    fixes = [proof.change.at for proof in own if proof and proof.verdict is FixVerdict.FIXED]
+    return max(fixes) if len(fixes) == len(findings) else None
 
 
 def _list_parts_of_large_harm(delays: Mapping[FindingGroup, Delay]) -> list[FindingGroup]:

@@ -16,10 +16,12 @@ import pyarrow.compute as pc
 from msgspec import convert
 from msgspec.structs import replace
 
-from diagnosis.findings.harm import add_harm, summarize_harm
+from diagnosis.findings.harm import measure_period, summarize_harm
+from diagnosis.findings.joining import join_ratings
 from diagnosis.findings.ranking import shorten_names
 from diagnosis.findings.short_names import omit_kinds
-from diagnosis.harm.impact import is_only_estimated
+from diagnosis.harm.delay import Slowdown
+from diagnosis.harm.impact import Rating, is_only_estimated
 from diagnosis.harm.loss_rows import cut_loss, index_subjects, select_causes
 from diagnosis.harm.traffic import MIN_SLOWDOWN
 from diagnosis.incidents.history import loss as incident_loss
@@ -101,7 +103,7 @@ _MEASURED_AGAIN: Final = (
     "latency_s",
     "pod_s",
 )
-_DELAY_FIGURES: Final = ("last_seen", "request_s", "seconds", "usual_latency_s", "latency_s", "slowdown")
+_DELAY_FIGURES: Final = ("last_seen", "request_s", "usual_latency_s", "latency_s", "slowdown")
 
 
 def explain_range(
@@ -129,13 +131,12 @@ def explain_range(
         rows = rows[rows["source"] != SERVICES].assign(**dict.fromkeys(_MEASURED_AGAIN, float("nan")))
         rows = pd.concat([rows, shares], ignore_index=True)
     hours = Period(min(period.since, measured.measured.since), period.until)
-    rated = add_harm(findings.with_causes(list(own.values())), to_loss_table(rows), hours)
+    summed, ratings = measure_period(findings.with_causes(list(own.values())), to_loss_table(rows), hours)
+    rated = _rate_in_range(summed, ratings, own, contained, measured)
     steady_costs = measured.measure_steady_costs()
     steady = {each.id for each in in_list.values() if is_only_estimated(each) and not _had_parted(each, period)}
     steady |= {each.id for each in in_list.values() if each.subject in steady_costs and each.slowdown is not None}
-    causes = [_limit_duration(_limit_rating(each, own[each.id]), measured) for each in rated.all_causes]
-    causes = [_copy_delay(each, contained[each.id]) if each.id in contained else each for each in causes]
-    harmful = [each for each in causes if _has_harm(each.harm, measured) or each.id in steady]
+    harmful = [each for each in rated.all_causes if _has_harm(each.harm, measured) or each.id in steady]
     answer = replace(
         rated.with_causes(harmful),
         workload=workload,
@@ -271,26 +272,49 @@ def _has_same_origin(listed: Dependency, new: Dependency) -> bool:
     return has_no_cause or new.origin_id in (listed.origin_id, listed.linked_id)
 
 
-def _limit_rating(finding: Finding, in_list: Finding) -> Finding:
-    """Rate a finding no worse than the list does. A range of a few minutes would otherwise count as a whole hour."""
-    if finding.worst_times and finding.severity.level > in_list.severity.level:
-        finding = replace(finding, worst_times=replace(finding.worst_times, remark=""))
-    return replace(
-        finding,
-        severity=min(finding.severity, in_list.severity, key=lambda severity: severity.level),
-        impact=finding.impact and min(finding.impact, in_list.impact or finding.impact),
-        is_background=finding.is_background or in_list.is_background,
-    )
-
-
-def _limit_duration(finding: Finding, measured: MeasuredRange) -> Finding:
-    """Let no harm outlast the range, which can cut its first and its last minute."""
+def _rate_in_range(
+    summed: Findings,
+    ratings: Mapping[str, Rating],
+    listed: Mapping[str, Finding],
+    contained: Collection[str],
+    measured: MeasuredRange,
+) -> Findings:
+    """Join the findings of a range with their ratings. The `contained` ones keep the list's figures."""
     length_s = min((each.until - each.since).total_seconds() for each in (measured.period, measured.measured))
-    if (finding.harm.seconds or 0.0) > length_s:
-        finding = replace(finding, harm=replace(finding.harm, seconds=length_s))
-    if finding.worst_times and (finding.worst_times.seconds or 0.0) > length_s:
-        finding = replace(finding, worst_times=replace(finding.worst_times, seconds=length_s))
-    return finding
+    causes = []
+    in_range = {}
+    for finding in summed.all_causes:
+        rating = ratings.get(finding.id, Rating())
+        in_list = listed[finding.id]
+        if finding.id in contained:
+            harm = replace(finding.harm, **{name: getattr(in_list.harm, name) for name in _DELAY_FIGURES})
+            causes.append(replace(finding, harm=harm, request_s=in_list.request_s))
+            own = Slowdown(in_list.harm.seconds, request_share=rating.own and rating.own.request_share)
+            in_range[finding.id] = Rating(in_list.impact, in_list.severity, in_list.worst_times, own)
+        else:
+            causes.append(finding)
+            in_range[finding.id] = _limit_duration(_limit_rating(rating, in_list), length_s)
+    return join_ratings(summed.with_causes(causes), in_range)
+
+
+def _limit_rating(rating: Rating, in_list: Finding) -> Rating:
+    """Rate harm no worse than the list does. A range of a few minutes would otherwise count as a whole hour."""
+    level = rating.level
+    worst_times = rating.worst_times
+    if level and level.level > in_list.severity.level:
+        level = in_list.severity
+        worst_times = worst_times and replace(worst_times, remark="")
+    impact = rating.impact and min(rating.impact, in_list.impact or rating.impact)
+    return Rating(impact, None if in_list.is_background else level, worst_times, rating.own)
+
+
+def _limit_duration(rating: Rating, length_s: float) -> Rating:
+    """Let no harm outlast the range, which can cut its first and its last minute."""
+    if rating.own and (rating.own.seconds or 0.0) > length_s:
+        rating = rating._replace(own=rating.own._replace(seconds=length_s))
+    if rating.worst_times and (rating.worst_times.seconds or 0.0) > length_s:
+        rating = rating._replace(worst_times=replace(rating.worst_times, seconds=length_s))
+    return rating
 
 
 def _cut_loss(loss: pa.Table, incidents: Sequence[Incident], measured: MeasuredRange) -> pd.DataFrame:
@@ -304,28 +328,14 @@ def _cut_loss(loss: pa.Table, incidents: Sequence[Incident], measured: MeasuredR
     return pd.concat([cut_loss(loss, measured.measured), exact], ignore_index=True)
 
 
-def _select_contained(listed: Sequence[Finding], rows: pd.DataFrame) -> dict[str, Finding]:
-    """Return by ID the listed findings of the problems whose whole delay is in some rows of `HOURLY_LOSS`."""
+def _select_contained(listed: Sequence[Finding], rows: pd.DataFrame) -> set[str]:
+    """Return the IDs of the listed findings of the problems whose whole delay is in some rows of `HOURLY_LOSS`."""
     harms = summarize_harm(to_loss_table(rows))
     listed = [each for each in listed if each.request_s and not each.is_background]
     inside = _sum_by_problem([replace(each, request_s=harms.get(each.subject, Harm()).request_s) for each in listed])
     totals = _sum_by_problem(listed)
     is_whole = {name: math.isclose(inside[name], total_s, rel_tol=0.01) for name, total_s in totals.items()}
-    return {each.id: each for each in listed if is_whole[each.problem_id]}
-
-
-def _copy_delay(finding: Finding, listed: Finding) -> Finding:
-    """Give a finding the list's figures, so that all ranges that contain its harm agree with it."""
-    harm = replace(finding.harm, **{name: getattr(listed.harm, name) for name in _DELAY_FIGURES})
-    return replace(
-        finding,
-        harm=harm,
-        request_s=listed.request_s,
-        worst_times=listed.worst_times,
-        impact=listed.impact,
-        severity=listed.severity,
-        is_background=False,
-    )
+    return {each.id for each in listed if is_whole[each.problem_id]}
 
 
 def _find_main_cause(findings: Sequence[Finding], measured: MeasuredRange) -> Finding | None:

@@ -268,9 +268,13 @@ def _slow_down_together(one: Finding, other: Finding, minutes: Mapping[str, set[
 
 
 def add_problems(findings: Findings) -> Findings:
-    """Fill in `Findings.problems` for the period that the findings report. Background makes no problem."""
-    problems = list_problems(findings, findings.all_causes)
-    return replace(findings, problems=[problem for problem in problems if not problem.is_background])
+    """Fill in `Findings.problems`."""
+    return replace(findings, problems=group_problems(findings))
+
+
+def group_problems(findings: Findings) -> list[Problem]:
+    """Return the problems of the period that the findings report. Background makes no problem."""
+    return [problem for problem in list_problems(findings, findings.all_causes) if not problem.is_background]
 
 
 def list_problems(findings: Findings, selected: Iterable[Finding]) -> list[Problem]:

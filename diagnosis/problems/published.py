@@ -15,9 +15,10 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from diagnosis.findings.harm import add_harm
+from diagnosis.findings.joining import join_statuses
 from diagnosis.findings.pair_plots import PairPlot
 from diagnosis.findings.ranking import Evidence, build_findings, group_neighbours, rank_findings
-from diagnosis.findings.status import Case, add_status
+from diagnosis.findings.status import Case, decide_statuses
 from diagnosis.harm.course import read_courses
 from diagnosis.harm.impact import rate_harm
 from diagnosis.harm.loss_rows import filter_loss, select_loss
@@ -200,9 +201,10 @@ def judge_evidence(evidence: Evidence, is_reported: Callable[[str], bool] | None
     findings = build_findings(evidence, is_reported)
     causes = findings.all_causes
     courses = read_courses(causes, evidence.loss, evidence.incidents, evidence.period)
-    ratings = rate_harm(causes, select_loss(evidence.loss, evidence.period) if evidence.period else evidence.loss)
+    loss = select_loss(evidence.loss, evidence.period) if evidence.period else evidence.loss
+    ratings = rate_harm(causes, loss, proofs={})
     cases = [Case(finding=each, course=courses[each.id], rating=ratings[each.id]) for each in causes]
-    return rank_findings(add_status(findings, cases))
+    return rank_findings(findings.with_causes(join_statuses(cases, decide_statuses(cases))))
 
 
 def _join_pair_details(tables: Mapping[str, pa.Table]) -> pd.DataFrame:

@@ -11,7 +11,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from diagnosis.findings.status import Case, judge
+from diagnosis.findings.joining import join_statuses
+from diagnosis.findings.status import Case, decide_status
 from diagnosis.harm.course import Course
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import Action
@@ -74,7 +75,8 @@ def _merge(group: Sequence[Dependency], origin_id: str) -> Dependency:
         is_calm=not any(each.state.is_open for each in group),
         is_forgotten=not any(each.needs_action for each in group),
     )
-    shown = judge(Case(finding=merged, course=course, is_known=any(each.stays_listed for each in group)))
+    case = Case(finding=merged, course=course, is_known=any(each.stays_listed for each in group))
+    [shown] = join_statuses([case], {merged.id: decide_status(case)})
     assert isinstance(shown, Dependency)
     return shown
 

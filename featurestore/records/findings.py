@@ -118,7 +118,10 @@ MEASURED_CAUSES: Final = (Cause.UNEXPLAINED, Cause.CROWDING, Cause.CPU_LIMIT, Ca
 
 
 class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
-    """The fields of all causes: their evidence, and the status that `diagnosis.findings.status` derives from it.
+    """The fields of all causes.
+
+    Those from `proof` on are no evidence. Later stages return them as records of their own, and
+    `diagnosis.findings.joining` copies them here for the output.
 
     Attributes:
         id: The ID of its `subject`.
@@ -140,7 +143,7 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
         proof: The test of the change that has fixed it, or of the last attempt to.
         before: In a scan, its harm as ``scan --baseline`` compares it.
         impact: What its whole problem did to this victim in the worst hour of the period, if that was measured.
-            See `featurestore.records.impact`. The status begins with this field.
+            See `featurestore.records.impact`.
         worst_times: The same as a latency and a duration.
         severity: How much that matters.
         is_background: Whether that is too little to be listed. A problem is left out if all its findings are.

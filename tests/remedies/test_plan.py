@@ -1,10 +1,9 @@
 """The plan picks the remedy that fits the cause and that the cluster allows, or says why there is none."""
 
 import pytest
-from msgspec import structs
 from msgspec.structs import replace
 
-from diagnosis.findings.status import Case, judge
+from diagnosis.findings.status import Case
 from featurestore.records.finding_parts import (
     Action,
 )
@@ -26,7 +25,7 @@ from remedies.model.rollout import roll_out
 from remedies.model.scores import PREFERRED
 from remedies.plan import add_plan, build_state
 from remedies.state import Blocked
-from tests.support.assessments import judge_and_plan
+from tests.support.assessments import judge, judge_and_plan
 from tests.support.plan_clusters import (
     HOG,
     HOSTNAME,
@@ -473,7 +472,7 @@ def test_raised_request_is_no_remedy_if_the_slowdown_is_still_measured() -> None
     findings = build_findings()
     change = KnownChange(kind=ChangeKind.SETTINGS, at=EPOCH, description="", is_remedy=True)
     proof = Proof(change=change, verdict=FixVerdict.NOT_FIXED, reason="")
-    findings = findings.with_causes([judge(Case(finding=structs.replace(findings.findings[0], proof=proof)))])
+    findings = findings.with_causes([judge(Case(finding=findings.findings[0], proof=proof))])
     cluster = build_cluster(THREE, workload(WEB, TWO, container(request="800m")), SERVER)
     assert first_action(findings, cluster).kind == "separate"
 

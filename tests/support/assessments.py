@@ -3,12 +3,12 @@
 from collections.abc import Sequence
 
 import pyarrow as pa
-from msgspec.structs import replace
 
 from colocation_advisor.scanner.connection import ClusterView
 from diagnosis.facts.circumstances import add_measurements, read_history
+from diagnosis.findings.joining import join_statuses
 from diagnosis.findings.ranking import Evidence, build_findings
-from diagnosis.findings.status import Case, judge
+from diagnosis.findings.status import Case, decide_status, decide_statuses
 from diagnosis.harm.impact import Rating
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.incidents import Incident
@@ -41,6 +41,17 @@ def list_incident_findings(incidents: Sequence[Incident]) -> list[NoisyNeighbour
     return measure(findings, NO_WINDOWS).findings
 
 
+def judge(case: Case):
+    """Return the finding of one case with its status."""
+    [finding] = join_statuses([case], {case.finding.id: decide_status(case)})
+    return finding
+
+
+def judge_all(cases: list[Case], findings: Findings | None = None) -> Findings:
+    """Return the findings of some cases with their statuses."""
+    return (findings or Findings()).with_causes(join_statuses(cases, decide_statuses(cases)))
+
+
 def judge_and_plan(findings: Findings, cluster: Cluster | None, at_harm=None, **options) -> Findings:
     """Plan for measured findings, after looking for the remedies that the cluster already has."""
     state = build_state(findings, cluster, options.get("memory_peaks"))
@@ -50,8 +61,6 @@ def judge_and_plan(findings: Findings, cluster: Cluster | None, at_harm=None, **
         proof = remedy and Proof(change=remedy, verdict=FixVerdict.TOO_EARLY, reason="")
         rating = Rating(finding.impact, finding.severity)
         judged.append(
-            judge(
-                Case(finding=replace(finding, proof=proof), rating=rating, obstacle=describe_removal(state, finding))
-            )
+            judge(Case(finding=finding, proof=proof, rating=rating, obstacle=describe_removal(state, finding)))
         )
     return add_plan(findings.with_causes(judged), cluster, **options)

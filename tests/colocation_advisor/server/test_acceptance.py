@@ -71,10 +71,15 @@ def test_the_page_keeps_an_accepted_finding_and_its_entry(ids: dict) -> None:
     assert "'soon' accepts nothing" in page
 
 
+def accept(pair: NoisyNeighbour) -> Findings:
+    read = acceptance.read_acceptances(Findings(findings=[pair]), lambda _: f"{pair.id}=2026-04-01", "", ())
+    return Findings(findings=[pair], acceptances=read.records, accepted_annotations=read.annotations)
+
+
 @pytest.mark.parametrize(("disruptions", "is_accepted"), [(0, True), (1, False)])
 def test_errors_are_not_accepted_with_a_slowdown(disruptions: int, is_accepted: bool) -> None:
     pair = NoisyNeighbour(victim=WEB, aggressor="shop/deployment/hog", resource="disk", disruptions=disruptions)
-    findings = acceptance.add_acceptances(Findings(findings=[pair]), lambda _: f"{pair.id}=2026-04-01", "", ())
+    findings = accept(pair)
     assert (pair.subject in acceptance.list_accepted(findings)) == is_accepted
     assert (acceptance.list_annotation_errors(findings) == {}) == is_accepted
 
@@ -88,6 +93,6 @@ def test_an_unknown_id_gives_a_warning_even_if_it_is_a_right_guess() -> None:
 @pytest.mark.parametrize(("disruptions", "is_accepted"), [(0, True), (1, False)])
 def test_a_slowdown_stays_accepted_while_the_api_is_down(disruptions: int, is_accepted: bool) -> None:
     pair = NoisyNeighbour(victim=WEB, aggressor="shop/deployment/hog", resource="disk", slowdown=0.5)
-    previous = acceptance.add_acceptances(Findings(findings=[pair]), lambda _: f"{pair.id}=2026-04-01", "", ())
+    previous = accept(pair)
     findings = complete_findings(Findings(findings=[replace(pair, disruptions=disruptions)]), previous=previous)
     assert (pair.subject in acceptance.list_accepted(findings)) == is_accepted

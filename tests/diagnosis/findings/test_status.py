@@ -3,14 +3,15 @@
 import pytest
 from msgspec.structs import replace
 
-from diagnosis.findings.status import Case, add_status
+from diagnosis.findings.status import Case
 from diagnosis.harm.course import read_courses
 from diagnosis.harm.impact import Rating
 from featurestore.records.finding_parts import Severity
-from featurestore.records.findings import Findings, NoisyNeighbour
+from featurestore.records.findings import NoisyNeighbour
 from featurestore.records.hourly_loss import HOUR, SUBJECT
 from featurestore.records.proofs import ChangeKind, FixVerdict, KnownChange, Proof
 from pipeline.records import Period
+from tests.support.assessments import judge_all
 from tests.support.sample_findings import UNTIL, hour_row
 from tests.support.snapshots import table
 
@@ -33,8 +34,8 @@ def track(story, finding=PAIR, level=Severity.WARNING, **evidence):
     rows = [hour_row("", "", len(story) - number) | subject | HOURS[letter] for number, letter in enumerate(story)]
     courses = read_courses([finding], table("hourly_loss", rows), [], Period(UNTIL - HOUR, UNTIL))
     rating = Rating(0.2 if "H" in story or "u" in story else None, level)
-    case = Case(finding=finding, course=courses[finding.id], rating=rating, **evidence)
-    [judged] = add_status(Findings(), [case]).all_causes
+    case = Case(finding=finding, proof=finding.proof, course=courses[finding.id], rating=rating, **evidence)
+    [judged] = judge_all([case]).all_causes
     return judged
 
 

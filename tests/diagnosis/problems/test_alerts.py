@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from diagnosis.findings.harm import add_harm
 from diagnosis.findings.ranking import Evidence, build_findings
-from diagnosis.findings.status import add_status, list_unsupported
+from diagnosis.findings.status import list_unsupported
 from diagnosis.harm.loss_rows import cut_loss
 from diagnosis.problems.alerts import AlertOptions, update_alerts
 from diagnosis.problems.grouping import add_problems
@@ -19,6 +19,7 @@ from featurestore.records.hourly_loss import to_loss_table
 from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentVictim, SharedResource
 from featurestore.records.problems import Alert
 from pipeline.records import Period
+from tests.support.assessments import judge_all
 from tests.support.metrics import list_alert_labels
 from tests.support.minute_loss import MinuteLoss
 from tests.support.plan_clusters import HOG, WEB
@@ -176,7 +177,7 @@ def test_a_withdrawn_finding_stays_for_90_days_if_an_alert_has_linked_to_it() ->
     later = Findings(findings=[SLOW], other_causes=[finding])
     for days in (0, 89):
         empty = Findings(until=UNTIL + timedelta(days))
-        later = add_status(empty, list_unsupported(later, empty, alerts[0].linked, {}))
+        later = judge_all(list_unsupported(later, empty, alerts[0].linked, {}), empty)
     [problem] = add_problems(later).problems
     assert (problem.id, problem.state, problem.is_current) == (alerts[0].problem, "withdrawn", False)
 

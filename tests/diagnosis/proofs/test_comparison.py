@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from colocation_advisor.report.problems import outline_problems
 from diagnosis.findings.acceptance import list_news
 from diagnosis.findings.ranking import Evidence, shorten_names
-from diagnosis.findings.status import Case, add_status
+from diagnosis.findings.status import Case
 from diagnosis.harm.course import Course
 from diagnosis.harm.impact import Rating
 from diagnosis.harm.traffic import Measurements
@@ -25,7 +25,7 @@ from featurestore.records.incidents import HarmKind, Incident, IncidentConsumer,
 from featurestore.records.proofs import ChangeKind, FixVerdict, KnownChange, Proof
 from jobs.assessment import AssessmentOptions, assess
 from pipeline.records import Period
-from tests.support.assessments import NO_API, list_incident_findings
+from tests.support.assessments import NO_API, judge_all, list_incident_findings
 from tests.support.history import BEGIN
 from tests.support.plan_clusters import HOG, WEB
 from tests.support.sample_incidents import build_kill
@@ -83,8 +83,8 @@ def test_a_higher_usual_latency_does_not_pass_for_a_fix(calm_ms: float, state: s
 @pytest.mark.parametrize(("kind", "is_new"), [(ChangeKind.SEPARATION, False), (ChangeKind.MOVE, True)])
 def test_a_separation_passes_the_gate_unless_the_next_rollout_can_undo_it(kind: ChangeKind, is_new: bool) -> None:
     proof = Proof(change=KnownChange(kind=kind, at=BEGIN), verdict=FixVerdict.FIXED, reason="", is_apart=True)
-    pair = NoisyNeighbour(rank=1, victim=WEB, aggressor=HOG, slowdown=1.0, proof=proof)
-    findings = add_status(Findings(), [Case(finding=pair, rating=Rating(0.5, Severity.WARNING))])
+    pair = NoisyNeighbour(rank=1, victim=WEB, aggressor=HOG, slowdown=1.0)
+    findings = judge_all([Case(finding=pair, proof=proof, rating=Rating(0.5, Severity.WARNING))])
     assert bool(list_news(findings)) is is_new
 
 
