@@ -1,7 +1,7 @@
 """Measure the circumstances of the findings in the windows, for choosing a remedy.
 
 A window of the victim is *exposed* if the aggressor is at work on its node. It is *unexposed* if the aggressor is
-almost idle there, and *quiet* if the other neighbours are calm too.
+almost idle there, and *quiet* if the victim is also at its usual level, so that no other aggressor is at work either.
 """
 
 import math
@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from diagnosis.facts.conditions import Conditions, NodeTraits
 from diagnosis.harm.traffic import Measurements
 from featurestore import microseconds
-from featurestore.array_types import Floats, Ints
+from featurestore.array_types import Floats, Ints, Mask
 from featurestore.arrow_conversion import (
     to_codes,
     to_floats,
@@ -218,7 +218,10 @@ class History:
         return f"the {difference.trait} is {difference.value}" if difference else ""
 
     def measure_exposure(self, finding: NoisyNeighbour, busy_level: float) -> pd.DataFrame:
-        """Return the victim's windows that are evidence, with their `exposure` as a multiple of the busy level."""
+        """Return the victim's windows that are evidence.
+
+        Each has its `exposure` as a multiple of the busy level, and says whether it `is_quiet`.
+        """
         rows = self.rows(finding.victim)
         claims = np.nan_to_num(read_column(rows, CLAIM_COLUMN)).astype(np.int64)
         if finding.is_from_pressure:
@@ -231,8 +234,23 @@ class History:
         on_node = _sum_at(self.rows(finding.aggressor), column, rows["place"].to_numpy())
         if finding.victim == finding.aggressor:
             on_node -= np.nan_to_num(read_column(rows, column))
-        exposed: pd.DataFrame = rows.assign(exposure=on_node / busy_level)
+        exposure = on_node / busy_level
+        exposed: pd.DataFrame = rows.assign(exposure=exposure, is_quiet=self._flag_calm(rows, exposure <= UNEXPOSED))
         return exposed
+
+    def _flag_calm(self, rows: pd.DataFrame, is_selected: Mask) -> Mask:
+        """Flag the selected windows in which waiting for a CPU, or else the latency, was at their usual level."""
+        seconds = read_column(rows, "seconds")
+        wait_s = seconds * np.nan_to_num(read_column(rows, "cpu_pressure"))
+        if wait_s.any():
+            weight = seconds * read_column(rows, "cpu_cores")
+            total = weight + wait_s
+        else:
+            weight = read_column(rows, "requests")
+            total = read_column(rows, "latency_sum_s")
+        start_s = read_times(rows) / 1e6
+        is_calm = self.measurements.clock.flag_calm(start_s, seconds, total * is_selected, weight * is_selected)
+        return is_selected & is_calm
 
     def measure_other_usage(self, workload: str) -> dict[str, float]:
         """Return the upper quartile of the cores that all other workloads use on each current node."""
@@ -608,7 +626,7 @@ def _measure_memory_under_earlier_limits(finding: MemoryLimit, rows: pd.DataFram
 def _measure_slow_requests(rows: pd.DataFrame) -> tuple[float, float] | None:
     """Return the share of slow requests in the quiet and in the exposed windows, if both are known."""
     shares = []
-    for part in (_select_quiet(rows), rows[read_column(rows, "exposure") >= AT_WORK]):
+    for part in (rows[rows["is_quiet"]], rows[read_column(rows, "exposure") >= AT_WORK]):
         slow = read_column(part, "slow_requests")
         requests = read_column(part, "requests")
         is_counted = np.isfinite(slow) & (requests > 0)
@@ -750,26 +768,19 @@ def _measure_cpu_time(rows: pd.DataFrame) -> float:
     return _divide(read_column(rows, "cpu_cores") * read_column(rows, "seconds"), read_column(rows, "requests"))
 
 
-def _select_quiet(rows: pd.DataFrame) -> pd.DataFrame:
-    """Return the calmest third of the unexposed windows. The others may be next to another aggressor."""
-    is_unexposed = read_column(rows, "exposure") <= UNEXPOSED
-    by_others = read_column(rows, "busy_cpus") - read_column(rows, "cpu_cores")
-    return rows[is_unexposed & (by_others <= _quantile(by_others[is_unexposed], 1 / 3))]
-
-
 def _diagnose(finding: NoisyNeighbour, rows: pd.DataFrame, aggressor: pd.DataFrame) -> Contention:
     """Tell waiting for a CPU, which leaves the victim's CPU time unchanged, from running more slowly on it."""
     exposed = rows[read_column(rows, "exposure") >= AT_WORK]
     nodes = sorted(exposed["node"].unique())
     if finding.resource in ("network", "disk"):
         evidence = f"it follows the culprit's {finding.resource} usage"
-        io_waits = [_median(part, "io_pressure") for part in (exposed, _select_quiet(rows))]
+        io_waits = [_median(part, "io_pressure") for part in (exposed, rows[rows["is_quiet"]])]
         if finding.resource == "disk" and io_waits[0] > io_waits[1]:
             evidence += ", and waits for I/O {} of the time instead of {}".format(*map(format_share, io_waits))
         return Contention(kind=ContentionKind.OTHER, wait_share=0.0, evidence=evidence, nodes=nodes)
 
     # Each of these is NaN if it was not measured, and then no comparison with it holds.
-    quiet = _select_quiet(rows)
+    quiet = rows[rows["is_quiet"]]
     added_cpu_time = _measure_cpu_time(exposed) / _measure_cpu_time(quiet) - 1
     added_wait = _measure_wait(exposed) - _measure_wait(quiet)
     utilisation = _measure_utilisation(exposed)

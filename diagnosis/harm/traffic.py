@@ -126,6 +126,12 @@ class Clock:
         """Sum the finite values of some rows by minute."""
         return shares.sum_by_minute(values, self.first, self.count)
 
+    def flag_calm(self, start_s: Floats, seconds: Floats, total: Floats, weight: Floats) -> Mask:
+        """Flag those of some windows in which a measurement, `total` over `weight`, was at its `UsualLevel`."""
+        shares = self.spread(start_s, seconds)
+        level = UsualLevel(self.sum(shares, total), self.sum(shares, weight))
+        return np.asarray(level.is_calm[(start_s // 60).astype(np.int64) - self.first])
+
     def select(self, period: Period) -> Mask:
         """Flag the minutes that a period touches."""
         minutes = self.first + np.arange(self.count)

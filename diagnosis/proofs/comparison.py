@@ -457,7 +457,7 @@ class FixTest:
         if on_same_nodes.sum() >= MIN_WINDOWS:
             control = on_same_nodes
         for signal in [earlier.signal] if earlier else self._list_signals():
-            usual = earlier.usual if earlier else self._estimate_usual(signal, compared)
+            usual = earlier.usual if earlier else self._read_fitted_baseline(signal, compared)
             level = _measure(self.finding.victim, self._victim, signal, compared, control, usual)
             if level and (earlier or _is_clear(level)):
                 _, weight = _read_signal(self._victim, signal)
@@ -477,7 +477,7 @@ class FixTest:
             Signal.IO_PRESSURE if finding.resource == SharedResource.DISK else Signal.CPU_PRESSURE,
         ]
 
-    def _estimate_usual(self, signal: Signal, compared: Mask) -> float | None:
+    def _read_fitted_baseline(self, signal: Signal, compared: Mask) -> float | None:
         """Return the usual value for a trigger that was always present. Only the model knows that of a latency."""
         total, weight = _read_signal(self._victim, signal)
         if signal is not Signal.LATENCY:
