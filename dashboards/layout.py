@@ -15,7 +15,7 @@ from grafana_foundation_sdk.models.dashboard import (
     VariableSort,
 )
 
-from dashboards.panels import DATA_SOURCE, select_job
+from dashboards.panels import ADVISOR_JOB, DATA_SOURCE, select_job
 
 #: Selects the clusters of `cluster_variable`.
 CLUSTER: Final = 'cluster=~"$cluster"'
@@ -72,7 +72,7 @@ def build_dashboard(
 
 
 def query_variable(name: str, query: str, regex: str = "") -> Builder[VariableModel]:
-    """Create a multi-value variable from one of Grafana's variable queries. The default is All."""
+    """Create a multi-value variable from a ``label_values(METRIC, LABEL)`` query; the default is All."""
     variable = builders.QueryVariable(name).query(select_job(query)).datasource(DATA_SOURCE)
     variable.multi(True).include_all(True)
     variable.all_value(_ALL).refresh(VariableRefresh.ON_TIME_RANGE_CHANGED).sort(VariableSort.ALPHABETICAL_ASC)
@@ -87,11 +87,8 @@ def single_value_variable(name: str, query: str) -> Builder[VariableModel]:
 
 
 def cluster_variable() -> Builder[VariableModel]:
-    """Create the variable that selects clusters. A new one has no model, and an imported one has no source."""
-    # The services of Google Cloud and Azure need an exact name in each selector.
-    metrics = ("colocation_source_rows_total", "colocation_model_info")
-    clusters = " or ".join(f"count by (cluster) (last_over_time({metric}[$__range]))" for metric in metrics)
-    return query_variable("cluster", f"query_result({clusters})", regex='/cluster="([^"]+)"/')
+    """Create the variable that selects clusters."""
+    return query_variable("cluster", "label_values(colocation_cluster_info, cluster)")
 
 
 def namespace_variable(metric: str, label: str) -> Builder[VariableModel]:

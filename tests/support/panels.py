@@ -47,13 +47,10 @@ class PanelChecker:
         """Return the options of each variable, with the other variables set to All."""
         options: dict[str, list[str]] = {}
         for name, query in variables(document).items():
-            if query.startswith("query_result("):  # The variable's own pattern extracts the label of its name.
-                expression, label = query.removeprefix("query_result").replace("$__range", "10m"), name
-            else:
-                match = re.fullmatch(r"label_values\((.*), (\w+)\)", query)
-                assert match is not None, query
-                expression, label = re.sub(r"\$\w+", ".*", match[1]), match[2]
-            values = {series["metric"].get(label) for series in self.series(expression)}
+            match = re.fullmatch(r"label_values\((.*), (\w+)\)", query)
+            assert match is not None, query
+            selector = re.sub(r"\$\w+", ".*", match[1])
+            values = {series["metric"].get(match[2]) for series in self.series(selector)}
             options[name] = sorted(filter(None, values))  # A node's finding has no victim.
         return options
 

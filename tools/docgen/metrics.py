@@ -43,6 +43,7 @@ def families() -> Iterator[Metric]:
             yield family
     yield from decision_outcomes.outcome_metrics(())
     yield from trials.trial_metrics(())
+    yield pipeline_health.cluster_metric(())
     yield from pipeline_health.source_metrics((), 0.0)
     yield from pipeline_health.gap_metrics(())
     yield from pipeline_health.store_metrics(SupervisorStatus())

@@ -96,7 +96,10 @@ class MetricsExporter:
         if self._alerts is not None:
             yield from self._alerts.collect(datetime.fromtimestamp(now, UTC))
         if (snapshot := self._snapshot) is not None:
-            yield from pipeline_health.source_metrics(latest_health(snapshot, status), now)
+            health = latest_health(snapshot, status)
+            # A new cluster has no model, and an imported one has no source.
+            yield pipeline_health.cluster_metric({*snapshot.models, *(source.cluster for source in health)})
+            yield from pipeline_health.source_metrics(health, now)
             yield from cluster.region_metrics(read_latest_regions(self._directory, snapshot["regions"]))
         yield from pipeline_health.snapshot_load_metrics(self._get_load_status(), now)
         yield from pipeline_health.watch_metrics([*self._get_watches(), *(status.watches if status else ())], now)

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily
 from prometheus_client.metrics_core import Metric
 
 from featurestore.store.gaps import GapSummary
@@ -16,6 +16,14 @@ from jobs.runtime.status_files import SourceHealth, SupervisorStatus, WatchStatu
 _SOURCE_LABELS = ("cluster", "source")
 #: Reasons for which the newest model may not be the active one.
 _HELD_BACK_REASONS = ("pinned", "empty")
+
+
+def cluster_metric(clusters: Iterable[str]) -> Metric:
+    """List the clusters in one metric, because Google Cloud's Prometheus cannot select several by a pattern."""
+    family = InfoMetricFamily("colocation_cluster", "A cluster that has a source or a model", labels=["cluster"])
+    for name in sorted(clusters):
+        family.add_metric([name], {})
+    return family
 
 
 def source_metrics(health: Sequence[SourceHealth], now: float) -> Iterator[Metric]:
