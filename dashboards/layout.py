@@ -15,7 +15,7 @@ from grafana_foundation_sdk.models.dashboard import (
     VariableSort,
 )
 
-from dashboards.panels import ADVISOR_JOB, DATA_SOURCE, select_job
+from dashboards.panels import DATA_SOURCE, select_job
 
 #: Selects the clusters of `cluster_variable`.
 CLUSTER: Final = 'cluster=~"$cluster"'

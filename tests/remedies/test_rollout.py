@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from pipeline.records import Taint
+from pipeline.records import KubeContext, Taint
 from remedies.model.cluster import Cluster
 from remedies.model.patches import apply_patch
 from remedies.model.rollout import count_replicas, evict, find_tie_to_node, roll_out
@@ -15,8 +15,10 @@ from tests.support.plan_clusters import (
     WEB,
     Json,
     build_cluster,
+    build_nodes,
     container,
     edited,
+    read_state,
     with_state,
     workload,
 )
@@ -64,10 +66,12 @@ class TestScores:
             requests = {"cpu": cores, "memory": str(int(memory_share * memory))}
             return workload(name, [node], {"name": "app", "resources": {"requests": requests}})
 
-        residents = fill(HOG, occupied, "400m", 0.6), fill(WEB, free, "1680m", 0.42)
-        cluster = build_cluster(TWO, workload(JOB, [], container(request="10m")), *residents)
-        expected = occupied if minor_version == 36 else free
-        assert predict(with_state(cluster, minor_version=minor_version)) == {expected}
+        residents = fill(HOG, occupied, "400m", 0.6) + fill(WEB, free, "1680m", 0.42)
+        nodes = build_nodes(TWO)
+        nodes[0]["status"]["nodeInfo"] = {"kubeletVersion": f"v1.{minor_version}.1-eks-1"}
+        job = workload(JOB, [], container(request="10m"))
+        cluster = Cluster.load(read_state([*job, *residents, *nodes], KubeContext("prod")))
+        assert predict(cluster) == {occupied if minor_version == 36 else free}
 
     def test_balance_decides_between_equally_allocated_nodes(self, occupied: str, free: str) -> None:
         balanced = {"name": "app", "resources": {"requests": {"cpu": "1", "memory": "2Gi"}}}
