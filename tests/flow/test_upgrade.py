@@ -1,15 +1,19 @@
-"""Whichever command first meets the files of commit de6e10ff works without a new training."""
+"""The files of earlier commits work with whichever command meets them first, and keep what was learned."""
 
 import json
 import tarfile
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
 from benchmarks.histories.cluster import HOG, HOUR, MINUTE, WEB, SketchedCluster
-from benchmarks.histories.product import Product, connect
+from benchmarks.histories.product import Product, connect, use_api
 from colocation_advisor import recommend
+from jobs.config import load_settings
+from jobs.history.learn import run_training
+from tests.support.service_stories import accept, build_api
 
 pytestmark = pytest.mark.slow
 
@@ -27,8 +31,13 @@ def plant_history() -> SketchedCluster:
 
 
 @pytest.fixture
-def upgraded(own_inputs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Product]:
-    with tarfile.open(own_inputs / "history_de6e10ff.tar.xz") as archive:
+def commit() -> str:
+    return "de6e10ff"
+
+
+@pytest.fixture
+def upgraded(commit: str, own_inputs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Product]:
+    with tarfile.open(own_inputs / f"history_{commit}.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 added the filters.
         archive.extractall(tmp_path)
     monkeypatch.chdir(tmp_path)
@@ -79,3 +88,25 @@ def test_python_api_recommends() -> None:
 def test_next_collection_alerts_on_the_stored_kill(upgraded: Product) -> None:
     upgraded.collect(4 * HOUR + MINUTE)
     assert (HOG, "memory") in [(alert["aggressor"], alert["kind"]) for alert in upgraded.read_findings()["alerts"]]
+
+
+@pytest.mark.parametrize("commit", ["79b2a532"])
+def test_training_keeps_a_found_pair_whose_activations_have_expired(upgraded: Product) -> None:
+    assert upgraded.query("SELECT count(*) AS n FROM activations") == [{"n": 0}]
+    report = run_training(load_settings(Path("colocate.toml")), "c1", now=lambda: datetime(2024, 7, 4, tzinfo=UTC))
+    assert report.changed
+    pairs = upgraded.run("interference", "--cluster", "c1", "-o", "json").parse()
+    [pair] = [each for each in pairs if each["verdict"] == "found"]
+    assert (pair["victim"], pair["aggressor"], pair["activations"]) == ("guest/victim", "guest/aggressor", 574)
+    assert pair["slowdown"] == pytest.approx(0.6, abs=0.05)  # the planted size
+    assert pair["period_end"] == "2024-05-02T23:59:59Z"
+
+
+@pytest.mark.parametrize("commit", ["79b2a532"])
+@pytest.mark.parametrize("has_api", [False, True])
+def test_training_keeps_an_acceptance(upgraded: Product, has_api: bool) -> None:
+    with use_api(build_api(accept(WEB, "1c98784d69e5382e=2099-12-31")) if has_api else None):
+        upgraded.learn(4 * HOUR + MINUTE)
+    acceptances = upgraded.run("findings", "--cluster", "c", "-o", "json").parse()["acceptances"]
+    accepted = [(each["id"], each["aggressor"], each["until"]) for each in acceptances if each["until"]]
+    assert accepted == [("1c98784d69e5382e", HOG, "2099-12-31")]
