@@ -36,6 +36,8 @@ class EstimatorOptions:
         placebo_level: False discovery rate of the placebo test.
         interval: Probability mass of the reported interval.
         column_overlaps: Co-runners with fewer effective overlaps share one pooled column.
+        placebo_overlaps: A co-runner gets a placebo column if its effective overlaps times the victim's number of
+            nodes reach this value. With fewer overlaps in the whole cluster, the placebo's prior holds it near zero.
         max_columns: Maximum number of co-runners with their own column.
         huber: Residuals beyond this many standard deviations are down-weighted.
         prior_sd: Standard deviation of the weak normal prior on log(1 + slowdown).
@@ -59,6 +61,7 @@ class EstimatorOptions:
     placebo_level: float = 0.01
     interval: float = 0.90
     column_overlaps: float = 2.0
+    placebo_overlaps: float = 30.0
     max_columns: int = 400
     huber: float = 2.0
     prior_sd: float = 1.0
@@ -81,6 +84,7 @@ class EstimatorOptions:
             pooled=True,
             min_rows=self.min_rows // 2,
             column_overlaps=self.column_overlaps / 3,
+            placebo_overlaps=self.placebo_overlaps / 3,
             valley_se=1.5,
             tolerance=1.0,
         )

@@ -17,7 +17,7 @@ from interference.functions.features.activation_arrays import Activations
 from interference.functions.features.concurrency import ClusterActivity
 from interference.functions.features.lineage import Lineage
 from interference.functions.features.saturation import measure_saturation
-from interference.functions.types import ClusterConcurrency, VictimDesign
+from interference.functions.types import ClusterConcurrency, EstimatorOptions, VictimDesign
 
 #: A function counts as working for at least this share of its duration, which bounds its effective overlaps.
 _MIN_WORK_SHARE = 0.1
@@ -144,14 +144,14 @@ def add_pressure_covariates(activations: Activations, usage: pa.Table, step: int
 
 
 def iter_designs(
-    activations: Activations, exposure: Exposure, min_overlaps: float, victims: Sequence[int] | None = None
+    activations: Activations, exposure: Exposure, options: EstimatorOptions, victims: Sequence[int] | None = None
 ) -> Iterator[VictimDesign]:
     """Yield the design matrix of each victim.
 
     Args:
         activations: The activations. Only those with `is_training_row` set become rows.
         exposure: The result of `compute_exposure`.
-        min_overlaps: Effective overlaps from which a co-runner gets a cluster-wide concurrency column.
+        options: They decide which co-runners get a cluster-wide concurrency column.
         victims: Function codes. Defaults to all, in ascending order.
     """
     activity = _measure_activity(activations, activations.start, activations.end)
@@ -160,7 +160,9 @@ def iter_designs(
         start = activations.start[rows]
         end = activations.end[rows]
         overlaps = np.bincount(design.indices, design.values)
-        columns = np.flatnonzero((overlaps >= min_overlaps) & (overlaps > 0))
+        n_nodes = np.count_nonzero(np.bincount(design.node))
+        has_placebo = (overlaps >= options.column_overlaps) & (n_nodes * overlaps >= options.placebo_overlaps)
+        columns = np.flatnonzero(has_placebo & (overlaps > 0))
         concurrency = _add_own_stalls(activity.measure(start, end, columns), activations, rows)
         for index, code in enumerate(columns.tolist()):
             if code in pod_usage:
@@ -171,7 +173,7 @@ def iter_designs(
 def iter_work_designs(
     activations: Activations,
     exposure: Exposure,
-    min_overlaps: float,
+    options: EstimatorOptions,
     lineage: Lineage,
     input_size: Floats,
     victims: Sequence[int] | None = None,
@@ -186,7 +188,7 @@ def iter_work_designs(
     end = activations.end + lineage.shift
     within_request = _measure_activity(activations, start, end)
     work_share = _measure_work_shares(activations, lineage)
-    for design in iter_designs(working, exposure, min_overlaps, victims):
+    for design in iter_designs(working, exposure, options, victims):
         rows = activations.training_rows_of(design.victim)
         # The concurrency of its own request depends on the activation's duration, so it must not be a regressor.
         assert design.concurrency is not None

@@ -35,8 +35,6 @@ from interference.functions.regression.normal_equations import (
 from interference.functions.regression.slowdown_model import evaluate_slowdowns
 from interference.functions.types import EstimatorOptions
 
-#: A fit has diverged if its residual scale exceeds that of the null model by this factor.
-_DIVERGENCE_FACTOR = 1.5
 #: The end-of-run correction is rejected if a slowdown is larger by this many standard errors without it.
 _REJECTION_SE = 3.0
 #: At the point of linearisation, a slowdown is zero unless it exceeds this many standard errors.
@@ -83,15 +81,11 @@ def fit_regression(problem: RegressionProblem, error_cluster: Ints, options: Est
     `error_cluster` numbers each row's cluster from 0; errors may be correlated within a cluster. Shape (n,).
     """
     result = run_irls(problem, options)
-    if problem.end_correction is None or _is_stable(result):
+    if problem.end_correction is None or result.is_stable:
         estimate = _estimate_uncertainty(problem, result, error_cluster, options)
         if estimate is not None:
             return estimate
     return fit_regression(replace(problem, end_correction=None), error_cluster, options)
-
-
-def _is_stable(result: SolverResult) -> bool:
-    return bool(np.all(np.isfinite(result.coefficients))) and result.scale <= _DIVERGENCE_FACTOR * result.null_scale
 
 
 def _shrink(slowdown: Floats, se: Floats) -> Floats:
@@ -117,14 +111,16 @@ def _estimate_uncertainty(
     correction = problem.end_correction if result.correction_weight > 0.0 else None
 
     # The derivative of psi is zero for outliers, so only inliers enter the Gram matrices.
-    cholesky = Cholesky(compute_gram(problem.covariates, terms.jacobian, inlier / result.relative_noise**2), penalty)
+    weight = inlier / result.relative_noise**2
+    covariate_gram = problem.covariates.gram(weight)
+    cholesky = Cholesky(compute_gram(problem.covariates, terms.jacobian, weight, covariate_gram), penalty)
     marginal = cholesky.marginal_precision(q)
     if correction is not None:
         score = compute_score(problem.covariates, terms.jacobian, psi / result.relative_noise)
         if _rejects_end_correction(marginal, cholesky.solve(score - penalty * coefficients)[q:], dispersion):
             return None
         marginal += result.correction_weight * correction.gram(terms, inlier.astype(np.float64))
-    if is_moved := _is_stable(result):
+    if is_moved := result.is_stable:
         point = _shrink(coefficients[q:], np.sqrt(Cholesky(marginal).inverse_diagonal() * dispersion))
         terms = evaluate_slowdowns(problem.exposures, point, correct_exposure=options.stretch)
         coefficients = np.append(coefficients[:q], point)
@@ -132,7 +128,7 @@ def _estimate_uncertainty(
     prior_score = -penalty * coefficients
 
     jacobian = terms.jacobian
-    gram = compute_gram(problem.covariates, jacobian, inlier / result.relative_noise**2)
+    gram = compute_gram(problem.covariates, jacobian, weight, covariate_gram)
     groups = indicator_matrix(error_cluster, int(error_cluster.max()) + 1)
     scores = compute_group_scores(problem.covariates, jacobian, psi / result.relative_noise, groups)
     if correction is not None:
@@ -140,10 +136,9 @@ def _estimate_uncertainty(
         gram[q:, q:] += result.correction_weight * correction.gram(terms, inlier.astype(np.float64))
 
     cholesky = Cholesky(gram, penalty)
-    inverse = cholesky.inverse()
-    variance = inverse.diagonal() * dispersion
+    variance = cholesky.inverse_diagonal() * dispersion
     step = cholesky.solve(scores.sum(axis=0) + prior_score) if is_moved else np.zeros(len(penalty))
-    cluster_influence = scores @ inverse[:, q:]
+    cluster_influence = cholesky.solve(scores.T)[q:].T
     return RegressionEstimate(
         beta=result.coefficients[:q],
         slowdown=(coefficients + step)[q:],
@@ -165,8 +160,11 @@ def _rejects_end_correction(gram: Floats, free_step: Floats, dispersion: float) 
     The correction is meant to raise the estimates. Slowdowns may not decrease in that step; otherwise one estimate
     could rise merely because a correlated one falls. The arguments cover only the slowdowns.
     """
+    score = gram @ free_step
+    if score @ free_step < _REJECTION_SE**2 * dispersion:  # Not even the whole step is that many errors long.
+        return False
     uncorrected = Cholesky(gram)
-    step = constrained_step(uncorrected, gram @ free_step, non_negative=np.ones(len(gram), np.bool_))
+    step = constrained_step(uncorrected, score, non_negative=np.ones(len(gram), np.bool_))
     standard_error = np.sqrt(uncorrected.inverse_diagonal() * dispersion)
     return bool(np.any(step > _REJECTION_SE * standard_error) or not np.all(np.isfinite(step)))
 

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from scipy.sparse import csr_array
 
 from featurestore.array_types import Floats, Ints
+from featurestore.numeric.quantiles import sample_quantiles
 from interference.functions.regression.covariates_jit import scan_earlier_activations
 from interference.functions.regression.normal_equations import CovariateMatrix
 from interference.functions.regression.slowdown_model import sum_design_rows
@@ -79,6 +80,7 @@ class Covariates:
         node_types: Node type code of each of the first columns.
         time_block: Time block of each activation, shape (n,).
         cluster_load: Mean number of activations in the whole cluster during each activation, if known.
+        placebos: For each placebo column, the position of its function among the aggressors.
     """
 
     matrix: CovariateMatrix
@@ -87,6 +89,7 @@ class Covariates:
     node_types: Ints
     time_block: Ints
     cluster_load: Floats | None
+    placebos: Ints
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,8 +121,8 @@ def build_covariates(design: VictimDesign, rows: Ints, aggressors: Ints, n_block
     Args:
         design: The victim's training data.
         rows: Rows of the design to use. There must be at least one.
-        aggressors: Functions whose cluster-wide concurrency becomes a placebo column. There are no placebos if the
-            concurrency is unknown or if all rows are from one node.
+        aggressors: Functions whose cluster-wide concurrency, if the design has it, becomes a placebo column. There
+            are no placebos if all rows are from one node.
         n_blocks: Number of time blocks into which the window is divided.
     """
     start = design.start[rows]
@@ -154,11 +157,12 @@ def build_covariates(design: VictimDesign, rows: Ints, aggressors: Ints, n_block
         dense[TIME_OF_DAY] = np.column_stack([np.sin(angle), np.cos(angle), np.sin(2 * angle), np.cos(2 * angle)])
     concurrency = design.concurrency
     cluster_load = None if concurrency is None else concurrency.total[rows]
+    placebos = np.zeros(0, np.int64)
     if concurrency is not None and cluster_load is not None and len(nodes) > 1:
         dense[CLUSTER_LOAD] = np.column_stack([cluster_load, np.sqrt(cluster_load)]) * cluster_load_scales(
             cluster_load
         )
-        placebo_columns = np.searchsorted(concurrency.columns, aggressors)
+        _, placebos, placebo_columns = np.intersect1d(aggressors, concurrency.columns, True, return_indices=True)
         dense[PLACEBO] = concurrency.per_function.take(rows, axis=0).take(placebo_columns, axis=1)
 
     matrix = CovariateMatrix(_stack_sparse(list(sparse.values())), _stack_centered(list(dense.values()), len(rows)))
@@ -174,6 +178,7 @@ def build_covariates(design: VictimDesign, rows: Ints, aggressors: Ints, n_block
         node_types=node_types,
         time_block=time_block,
         cluster_load=cluster_load,
+        placebos=placebos,
     )
 
 
@@ -330,7 +335,7 @@ def _node_columns(design: VictimDesign, rows: Ints, node_index: Ints, category: 
     if np.ptp(slowness) > 1e-9:
         columns[NODE_SLOWNESS] = slowness[:, None]
     if np.ptp(nearby_load) > 1e-9:
-        columns[NODE_LOAD] = np.maximum(nearby_load[:, None] - np.quantile(nearby_load, _LOAD_KNOTS), 0.0)
+        columns[NODE_LOAD] = np.maximum(nearby_load[:, None] - sample_quantiles(nearby_load, _LOAD_KNOTS), 0.0)
     return columns
 
 

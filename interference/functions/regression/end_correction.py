@@ -52,7 +52,8 @@ class EndCorrection:
         exposures: Exposures of n activations to m aggressors.
         end_counts: N for each stored exposure.
         n_covariates: Number of covariates, q.
-        placebo_columns: Covariate columns with the cluster-wide concurrency of the first aggressors. May be empty.
+        placebo_columns: Covariate columns with the cluster-wide concurrency of aggressors. May be empty.
+        placebos: The position of each of those among the aggressors.
         load_columns: Covariate columns of the cluster load and the full node. May be empty.
         load_change: Value of these columns at the end of each activation minus their mean over the activation.
     """
@@ -61,6 +62,7 @@ class EndCorrection:
     end_counts: Floats
     n_covariates: int
     placebo_columns: slice
+    placebos: Ints
     load_columns: Ints
     load_change: Floats
 
@@ -93,8 +95,8 @@ class EndCorrection:
         scores = np.zeros((groups.shape[1], self.n_covariates + exposures.matrix.shape[1]))
         scores[:, self.n_covariates :] = weighted_product(groups, exposures.with_entries(d_jacobian), weight)
         scores[:, self.load_columns] = weighted_product(groups, self.load_change, weight)
-        placebos = scores[:, self.placebo_columns]
-        placebos += weighted_product(groups, exposures.with_entries(d_exposure), weight)[:, : placebos.shape[1]]
+        by_exposure = weighted_product(groups, exposures.with_entries(d_exposure), weight)
+        scores[:, self.placebo_columns] = by_exposure[:, self.placebos]
         return scores
 
     @cached_property
@@ -132,6 +134,7 @@ def build_end_correction(
         end_counts=exposures.end_counts,
         n_covariates=covariates.matrix.n_columns,
         placebo_columns=covariates.groups.get(PLACEBO, slice(0, 0)),
+        placebos=covariates.placebos,
         load_columns=np.array([column for name in changes for column in np.r_[covariates.groups[name]]], np.int64),
         load_change=np.hstack([np.zeros((len(rows), 0)), *changes.values()]),
     )

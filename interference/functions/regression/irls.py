@@ -45,6 +45,8 @@ _STEP_LENGTHS = (1.0, 1 / 2, 1 / 4, 1 / 8, 1 / 16, 1 / 32)
 _MIN_DEGREES_FRACTION = 0.2
 #: Upper bound of the correction weight, as a multiple of the null model's variance.
 _MAX_CORRECTION_WEIGHT = 1.2
+#: A fit has diverged if its residual scale exceeds that of the null model by this factor.
+_DIVERGENCE_FACTOR = 1.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +111,11 @@ class SolverResult:
     degrees_of_freedom: float
     correction_weight: float
 
+    @property
+    def is_stable(self) -> bool:
+        """Whether the coefficients are finite and the fit has not diverged."""
+        return bool(np.all(np.isfinite(self.coefficients))) and self.scale <= _DIVERGENCE_FACTOR * self.null_scale
+
 
 @dataclass(frozen=True, slots=True)
 class _Iterate:
@@ -122,7 +129,8 @@ class _Iterate:
 def run_irls(problem: RegressionProblem, options: EstimatorOptions) -> SolverResult:
     """Fit the regression by iteratively reweighted least squares, starting from zero slowdowns.
 
-    It stops when every step is small relative to its standard error, or after `options.iterations`.
+    It stops when no coefficient moves by much of its standard error, when a fit with `end_correction` has diverged,
+    or after `options.iterations`.
     """
     n = len(problem.log_duration)
     q = problem.covariates.n_columns
@@ -156,7 +164,8 @@ def run_irls(problem: RegressionProblem, options: EstimatorOptions) -> SolverRes
         at_bound = is_slowdown & (current.coefficients <= MIN_SLOWDOWN)
         step = constrained_step(cholesky, score, non_negative=at_bound, frozen=at_bound & (score < 0))
         objective = _Objective(relative_noise, options.huber * scale, penalty, end_score)
-        current = _line_search(problem, current, step, objective, options)
+        previous = current
+        current = _line_search(problem, previous, step, objective, options)
         residual = current.residual / relative_noise
 
         unit_variance = cholesky.inverse_diagonal()
@@ -176,8 +185,9 @@ def run_irls(problem: RegressionProblem, options: EstimatorOptions) -> SolverRes
             residual = current.residual / relative_noise
             scale = _robust_scale(residual)
         elif iteration > _WARM_UP_ITERATIONS:
-            error = scale * np.sqrt(unit_variance)
-            if np.all(np.abs(step) < options.tolerance * error):
+            move = np.abs(current.coefficients - previous.coefficients)
+            has_converged = np.all(move < options.tolerance * scale * np.sqrt(unit_variance))
+            if has_converged or (problem.end_correction is not None and scale > _DIVERGENCE_FACTOR * null_scale):
                 break
 
     return SolverResult(
@@ -318,13 +328,13 @@ def _update_prior_precision(
     The initial guess counts as much as `prior_count` coefficients.
     """
     updated = precision.copy()
+    well_determined = 1.0 - variance * precision
     for effect in effects:
         columns = effect.columns
-        is_dropped = np.any(precision[columns] == _DROPPED_PRECISION)
-        if is_dropped or (effect.must_be_positive and coefficients[columns].min() < 0):
+        own = coefficients[columns]
+        if effect.must_be_positive and (own.min() < 0 or precision[columns.start] == _DROPPED_PRECISION):
             updated[columns] = _DROPPED_PRECISION
             continue
-        well_determined = max(float(np.sum(1.0 - variance[columns] * precision[columns])), 0.0)
-        sum_of_squares = coefficients[columns] @ coefficients[columns] + prior_count * effect.prior_sd**2
-        updated[columns] = (well_determined + prior_count) / sum_of_squares
+        sum_of_squares = own @ own + prior_count * effect.prior_sd**2
+        updated[columns] = (max(well_determined[columns].sum(), 0.0) + prior_count) / sum_of_squares
     return updated

@@ -89,11 +89,13 @@ def indicator_matrix(group: Ints, n_groups: int) -> csr_array:
     return csr_array((np.ones(len(group)), group, np.arange(len(group) + 1)), shape=(len(group), n_groups))
 
 
-def compute_gram(covariates: CovariateMatrix, jacobian: csr_array, weight: Floats) -> Floats:
-    """Return the Gram matrix ``[X, J].T @ diag(weight) @ [X, J]``, shape (p, p)."""
+def compute_gram(
+    covariates: CovariateMatrix, jacobian: csr_array, weight: Floats, covariate_gram: Floats | None = None
+) -> Floats:
+    """Return the Gram matrix ``[X, J].T @ diag(weight) @ [X, J]``, shape (p, p). Its block of X may be known."""
     q = covariates.n_columns
     gram = np.empty((q + jacobian.shape[1],) * 2)
-    gram[:q, :q] = covariates.gram(weight)
+    gram[:q, :q] = covariates.gram(weight) if covariate_gram is None else covariate_gram
     gram[q:, q:] = weighted_product(jacobian, jacobian, weight)
     gram[q:, :q] = gram.T[q:, :q] = covariates.cross(jacobian, weight)
     return gram

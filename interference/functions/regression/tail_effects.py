@@ -20,7 +20,6 @@ The scorecard's case "tail only" needs this module. Without it, harmful pairs ar
 from dataclasses import dataclass
 
 import numpy as np
-import scipy
 from scipy.sparse import csc_array, csr_array
 
 from featurestore.array_types import Floats, Ints
@@ -69,7 +68,8 @@ def find_tail_effects(
     if exposures.end_counts is None:
         return TailEffects()
     rows = np.linspace(0, len(residual) - 1, min(len(residual), _MAX_ROWS)).astype(np.int64)
-    entries = exposures.with_entries(np.arange(exposures.matrix.nnz))[rows][:, : len(aggressors)].tocsc()
+    positions = exposures.with_entries(np.arange(exposures.matrix.nnz))
+    entries = (positions[rows] if len(rows) < len(residual) else positions).tocsc()
     exposure = exposures.matrix.data[entries.data, None]
     end_counts = exposures.end_counts[entries.data, None]
     relative = _SLOWDOWNS / factor[rows][entries.indices, None]
@@ -179,7 +179,8 @@ class _Search:
             independent = [by_column @ np.log((1 - q) ** 2 + q * (1 - q) * by_one + q**2 * by_all) for q in _SHARES]
             log_likelihood = np.logaddexp(log_likelihood, np.dstack(independent)) - np.log(2.0)
         without = np.log(1.0 - _SHARES + _SHARES * by_selected)
-        log_prior = _LOG_PRIOR + scipy.special.log_softmax(without.sum(axis=0)) + np.log(len(_SHARES))
+        by_share = without.sum(axis=0)
+        log_prior = _LOG_PRIOR + by_share - np.logaddexp.reduce(by_share) + np.log(len(_SHARES))
         baseline = (by_column @ without[rows])[:, None]
         return log_likelihood - baseline, log_prior + log_likelihood - baseline
 

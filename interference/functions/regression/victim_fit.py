@@ -212,14 +212,15 @@ def _with_estimates(
     se = np.sqrt(estimate.variance[q : q + m] * inflation) * ((1.0 + slowdown) / (1.0 + point))
     reported = is_informative(slowdown, se, options) & (estimate.precision.diagonal()[:m] > 0)
 
-    def by_function(values: Floats, default: float = np.nan) -> Floats:
+    def by_function(values: Floats, default: float = np.nan, codes: Ints = aggressors) -> Floats:
         expanded = np.full(len(fit.slowdown), default)
-        expanded[aggressors] = values
+        expanded[codes] = values
         return expanded
 
     if (placebos := covariates.groups.get(PLACEBO)) is not None:
-        placebo_se = np.sqrt(estimate.variance[placebos])
-        fit = replace(fit, placebo=by_function(estimate.beta[placebos]), placebo_se=by_function(placebo_se))
+        tested = aggressors[covariates.placebos]
+        placebo_se = by_function(np.sqrt(estimate.variance[placebos]), codes=tested)
+        fit = replace(fit, placebo=by_function(estimate.beta[placebos], codes=tested), placebo_se=placebo_se)
 
     if len(estimate.point) > m:
         error = np.sqrt(estimate.variance[-1] * estimate.inflation[-1])

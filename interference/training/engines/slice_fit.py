@@ -14,7 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.array_types import Ints, Mask
-from featurestore.arrow_conversion import factorize_rows, to_mask, to_micros
+from featurestore.arrow_conversion import factorize_rows, to_micros
 from featurestore.features.exposure import Exposure
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.numeric.parallel_map import map_ordered
@@ -157,11 +157,12 @@ def prepare_data(data: TrainingData, options: TrainingOptions) -> PreparedData:
         records, attributed, data.placements, usage, step_us=options.step_us
     )
     in_slice = _started_in(to_micros(records["start"]), data)
+    first, stop = np.searchsorted(to_micros(resource_usage["start"]), [data.since, data.until])
     return PreparedData(
         activations,
         trimmed,
         usage,
-        resource_usage.filter(in_slice[~to_mask(records["composite"])]),
+        resource_usage[first:stop],
         dict(summarize_attribution(attributed.filter(in_slice))),
         int(in_slice.sum()),
         build_lineage(records, trimmed),
@@ -200,13 +201,12 @@ def _fit_victims(
 
         return saved.run(stage, kind, fit_each, victims, lambda done: progress(done, len(victims)))
 
-    min_overlaps = options.estimation.column_overlaps
     if lineage is None:
-        build_designs = partial(iter_designs, activations, exposure, min_overlaps)
+        build_designs = partial(iter_designs, activations, exposure, options.estimation)
     else:
         # The functions of a workflow are fitted twice. The first fit estimates the size of each request's input.
         exposure = compute_work_exposure(activations, lineage)
-        build_work_designs = partial(iter_work_designs, activations, exposure, min_overlaps, lineage)
+        build_work_designs = partial(iter_work_designs, activations, exposure, options.estimation, lineage)
         pairs = lineage.linked_functions(activations.function)
         linked = sorted({first for first, second in pairs if first != second})
         sizes = np.full(len(activations), np.nan)

@@ -10,12 +10,13 @@ from featurestore.features.exposure import to_matrix
 from interference.functions.features import design_matrix
 from interference.functions.features.concurrency import build_integrals
 from interference.functions.regression.victim_fit import fit_victim
+from interference.functions.types import EstimatorOptions
 from interference.training.engines.base import TrainingData, TrainingOptions
 from interference.training.engines.slice_fit import prepare_data
 from tests.support.concurrency import add_cluster_concurrency, mean_concurrency
 from tests.support.history import BEGIN_US, simulate_history
 
-MIN_OVERLAPS = TrainingOptions().estimation.column_overlaps
+ALL_PLACEBOS = EstimatorOptions(column_overlaps=0.0, placebo_overlaps=0.0)
 
 
 @pytest.fixture(scope="module")
@@ -36,7 +37,7 @@ def runs():
 def test_concurrency_matches_the_reference(runs):
     integrals = build_integrals(runs.function.astype(np.int64), runs.start / 1e6, runs.end / 1e6, len(runs.functions))
     n_fitted = 0
-    for design in design_matrix.iter_designs(runs, design_matrix.compute_exposure(runs), MIN_OVERLAPS):
+    for design in design_matrix.iter_designs(runs, design_matrix.compute_exposure(runs), ALL_PLACEBOS):
         concurrency = design.concurrency
         total = mean_concurrency(integrals, np.array([integrals.functions]), design.start, design.end)[:, 0]
         np.testing.assert_allclose(concurrency.total, total, atol=1e-6)
@@ -53,6 +54,20 @@ def test_concurrency_matches_the_reference(runs):
             np.testing.assert_allclose(getattr(fit, name), getattr(reference, name), rtol=1e-9, atol=1e-9)
         n_fitted += not fit.reason
     assert n_fitted > 1
+
+
+@pytest.mark.slow
+def test_a_rare_co_runner_gets_a_slowdown_but_no_placebo(runs):
+    exposure = design_matrix.compute_exposure(runs)
+    design = next(design_matrix.iter_designs(runs, exposure, ALL_PLACEBOS))
+    full = fit_victim(design)
+    rarest, *others = full.columns[np.argsort(full.effective_overlaps[full.columns])]
+    in_cluster = full.effective_overlaps[rarest] * len(set(design.node))
+    options = EstimatorOptions(placebo_overlaps=in_cluster + 1e-6)
+    fit = fit_victim(next(design_matrix.iter_designs(runs, exposure, options)))
+    assert others and np.isfinite(full.placebo[rarest]) and np.isnan(fit.placebo[rarest])
+    assert np.all(np.abs(fit.placebo - full.placebo)[others] < 0.2 * full.placebo_se[others])
+    assert np.all(np.abs(fit.slowdown - full.slowdown)[full.columns] < 0.2 * full.se[full.columns])
 
 
 @pytest.mark.slow
@@ -86,5 +101,5 @@ def test_a_drain_is_exposed_to_a_function_but_is_no_load_for_it(runs, draws):
     )
     exposure = design_matrix.compute_exposure(activations)
     np.testing.assert_allclose(to_matrix(exposure, (2, 2)).toarray().real, [[0, 0], [1, 0]])
-    design = next(design_matrix.iter_designs(activations, exposure, 0.0))
+    design = next(design_matrix.iter_designs(activations, exposure, ALL_PLACEBOS))
     np.testing.assert_allclose(design.concurrency.total, [1])

@@ -6,6 +6,7 @@ import pytest
 
 from interference.functions.features.activation_arrays import Activations
 from interference.functions.features.design_matrix import compute_exposure, iter_designs
+from interference.functions.types import EstimatorOptions
 
 N, FUNCTIONS, MS = 120, 7, 1_000
 NAMES = pa.array([f"f{code}" for code in range(FUNCTIONS)])
@@ -37,7 +38,7 @@ def activations():
 
 def test_rows_match_pairwise_overlaps(activations):
     all_rows = []
-    for design in iter_designs(activations, compute_exposure(activations), 0.0):
+    for design in iter_designs(activations, compute_exposure(activations), EstimatorOptions()):
         rows = np.flatnonzero(activations.is_training_row & (activations.function == design.victim))
         all_rows += rows.tolist()
         np.testing.assert_array_equal(design.execution, activations.execution[rows])

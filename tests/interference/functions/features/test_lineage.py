@@ -9,6 +9,7 @@ import pytest
 from featurestore.features.exposure import to_matrix
 from interference.functions.features.design_matrix import compute_work_exposure, iter_work_designs
 from interference.functions.features.lineage import build_lineage
+from interference.functions.types import EstimatorOptions
 from tests.support.activation_arrays import make_activations
 
 SECOND = 1_000_000
@@ -48,7 +49,10 @@ def test_a_callers_design_omits_its_wait_and_its_callees():
     activations, lineage = build(*FAN_OUT)
     sizes = lineage.mean_of_relatives(activations.function, np.array([1.0, 2.0, np.nan, 8.0]))
     np.testing.assert_equal(sizes, [2.0, 1.0, 1.5, np.nan])
-    design = next(iter_work_designs(activations, compute_work_exposure(activations, lineage), 0.0, lineage, sizes))
+    options = EstimatorOptions(column_overlaps=0.0, placebo_overlaps=0.0)
+    design = next(
+        iter_work_designs(activations, compute_work_exposure(activations, lineage), options, lineage, sizes)
+    )
     assert design.work_share[:3].tolist() == [0.4, 1, 1]
     assert design.execution.tolist() == [4.0]
     assert design.concurrency.total == pytest.approx([1.4])
