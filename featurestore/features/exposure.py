@@ -27,6 +27,8 @@ from featurestore.numeric.step_function import StepFunction
 
 #: Longest supported time span in microseconds (36,000 years). Longer spans could overflow.
 _MAX_SPAN_US = 1 << 60
+#: About this many pairs of an activation and a function are examined at a time.
+_BATCH_ROWS = 30_000
 _MAX_END_COUNT = np.iinfo(np.uint16).max
 
 
@@ -160,17 +162,21 @@ def _sweep_node(members: Ids, start: Ints, end: Ints, function: Ids, weight: Int
     stop = np.maximum.accumulate(np.searchsorted(earliest_start, end))
 
     columns = []
-    by_function, offsets = group_by_code(function)
-    for code in np.flatnonzero(np.diff(offsets)).tolist():
-        own = by_function[offsets[code] : offsets[code + 1]]
-        nearby = _unite_ranges(first[own], stop[own])
-        running = StepFunction.from_units(start[own], end[own], weight[own])
-        own_weight = np.where(function[nearby] == code, weight[nearby], 0)
-        overlap = running.integral(end[nearby]) - running.integral(start[nearby]) - own_weight * length[nearby]
-        is_exposed = overlap > 0
-        exposed = nearby[is_exposed]
-        others_at_end = running.units_before(end[exposed]) - own_weight[is_exposed]
-        columns.append((exposed, np.full(len(exposed), code), overlap[is_exposed] / length[exposed], others_at_end))
+    n = len(members)
+    span = int(end.max()) + 1 - int(earliest_start[0])
+    for own in _batch_functions(function, stop - first, span):
+        # The functions of a batch follow each other, both on the time axis and among the rows.
+        lowest = function[own[0]]
+        place = (function[own] - lowest).astype(np.int64)
+        running = StepFunction.from_units(start[own] + place * span, end[own] + place * span, weight[own])
+        place, nearby = np.divmod(_unite_ranges(first[own] + place * n, stop[own] + place * n), n)
+        since = start[nearby] + place * span
+        until = end[nearby] + place * span
+        own_weight = np.where(function[nearby] == lowest + place, weight[nearby], 0)
+        overlap = running.integral(until) - running.integral(since) - own_weight * length[nearby]
+        kept = np.flatnonzero(overlap > 0)
+        others_at_end = running.units_before(until[kept]) - own_weight[kept]
+        columns.append((nearby[kept], lowest + place[kept], overlap[kept] / length[nearby[kept]], others_at_end))
 
     row, column, values, end_counts = map(np.concatenate, zip(*columns, strict=True))
     by_row = np.argsort(row, kind="stable")
@@ -181,6 +187,14 @@ def _sweep_node(members: Ids, start: Ints, end: Ints, function: Ids, weight: Int
         values=values[by_row],
         end_counts=np.minimum(end_counts[by_row], _MAX_END_COUNT).astype(np.uint16),
     )
+
+
+def _batch_functions(function: Ids, n_nearby: Ints, span: int) -> list[Ids]:
+    """Split the rows into batches of consecutive functions, because NumPy's overhead dominates for a rare one."""
+    order, _ = group_by_code(function)
+    sizes = np.minimum(np.bincount(function, n_nearby), len(function))
+    batch = np.cumsum(sizes) // _BATCH_ROWS + np.arange(len(sizes)) // max(_MAX_SPAN_US // span, 1)
+    return np.split(order, np.flatnonzero(np.diff(batch[function[order]])) + 1)
 
 
 def _unite_ranges(first: Ints, stop: Ints) -> Ints:

@@ -6,7 +6,7 @@ from functools import cached_property
 import numpy as np
 
 from featurestore.array_types import Floats, Ints
-from featurestore.numeric.step_function_jit import add_integral
+from featurestore.numeric.step_function_jit import fill_means
 
 #: Values are stored as integer multiples of the inverse of this number.
 _RESOLUTION = 4096
@@ -72,10 +72,9 @@ class StepFunction:
 
     def mean(self, start: Ints, end: Ints) -> Floats:
         """Return the mean over each interval, or 0 for an empty one."""
-        area = np.zeros(len(start), np.int64)
-        for time, sign in ((end, 1), (start, -1)):
-            add_integral(self.times, *self._integral_lines, np.ascontiguousarray(time, np.int64), sign, area)
-        mean: Floats = area / (np.maximum(end - start, 1) * _RESOLUTION)
+        mean = np.empty(len(start))
+        start, end = (np.ascontiguousarray(time, np.int64) for time in (start, end))
+        fill_means(self.times, *self._integral_lines, start, end, _RESOLUTION, mean)
         return mean
 
     def standard_deviation(self, since: int, until: int) -> float:

@@ -53,6 +53,8 @@ _DEFAULT_THREADS = min(4, available_cpus())
 
 #: Setting the limit, even to the same value, makes DuckDB return cached memory to the operating system.
 _SET_MEMORY_LIMIT = "SET memory_limit = '1GB'"
+#: A shorter transaction leaves little cached memory, which the next one would have to request again.
+_MIN_RELEASE_S = 0.25
 #: Settings restored whenever a staging connection is reused. The progress bar would write to standard output.
 _RESET_SETTINGS = f"{_SET_MEMORY_LIMIT}; SET TimeZone = 'UTC'; SET enable_progress_bar = false"
 
@@ -413,7 +415,8 @@ class Store:
         con.execute("USE memory")
         con.execute("DETACH store")
         seconds = time.monotonic() - opened
-        con.execute(_SET_MEMORY_LIMIT)
+        if seconds > _MIN_RELEASE_S:
+            con.execute(_SET_MEMORY_LIMIT)
         if seconds > MAX_LOCK_TIME.total_seconds():
             _log.info("slow store transaction", path=str(self.path), seconds=round(seconds, 2))
 

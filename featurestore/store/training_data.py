@@ -48,8 +48,8 @@ def newest_activation_start(con: DuckDBPyConnection, cluster: str, now: datetime
     Future timestamps are ignored, so that one record from a wrong clock cannot hide the real history.
     """
     query = 'SELECT max("start") FROM activations WHERE cluster = ? AND "start" >= ? AND "start" <= ?'
-    row = con.execute(query, [cluster, EARLIEST_TIME, now]).fetchone()
-    return row[0].astimezone(UTC) if row is not None and row[0] is not None else None
+    [[newest]] = con.execute(query, [cluster, EARLIEST_TIME, now]).fetchall()
+    return None if newest is None else newest.astimezone(UTC)
 
 
 def choose_period(con: DuckDBPyConnection, cluster: str, now: datetime, span: timedelta) -> Period:

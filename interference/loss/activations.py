@@ -59,7 +59,8 @@ def measure_activations(runs: pd.DataFrame, causes: Sequence[KnownCause]) -> pa.
     node, _ = pd.factorize(runs["node"], sort=True)
     position = elapsed + node * (elapsed.max() + 2 * length.max() + 1)
     hour, hours = pd.factorize(runs["start"] // 3600 * 3600, sort=True)
-    runs = runs.assign(node=node, position=position, length=length, hour=hour).sort_values(["position", "length"])
+    runs = runs.assign(node=node, position=position, length=length, hour=hour)
+    runs = runs.take(np.lexsort((length, position)))
     neighbourhood = _Neighbourhood(runs)
     parts: list[dict[str, Any]] = []
     for own_causes in group_causes(causes).values():
@@ -95,14 +96,17 @@ class _Neighbourhood:
     """All runs, and the load that they put on their nodes."""
 
     def __init__(self, runs: pd.DataFrame) -> None:
-        self._runs = runs
+        self._runs = runs.select_dtypes("number").copy()  # A copy stores the columns together, so `take` is faster.
+        self._is_timed = runs["latency_s"].notna().to_numpy()
         self._rows: Mapping[Any, Any] = runs.groupby("workload", observed=True).indices
         self._loads: dict[str, tuple[_Load, float]] = {}
         self._pressure = _Load(runs, (runs["level"] * runs["pressure"]).to_numpy())
-        self._overload = _Load(runs, runs["node_share"].to_numpy(), limit=1.0)
+        demanding = runs[runs["node_share"] > 0]
+        self._overload = _Load(demanding, demanding["node_share"].to_numpy(), limit=1.0)
 
-    def select(self, workload: str) -> pd.DataFrame:
-        return self._runs.take(self._rows.get(workload, []))
+    def select(self, workload: str, *, timed_only: bool = False) -> pd.DataFrame:
+        rows = self._rows.get(workload, np.zeros(0, np.int64))
+        return self._runs.take(rows[self._is_timed[rows]] if timed_only else rows)
 
     def measure(self, sample: pd.DataFrame, length: Floats, causes: Sequence[KnownCause]) -> Floats:
         """Return the activity of each cause during some runs of one victim, shape (n, C)."""
@@ -139,7 +143,7 @@ def _measure_victim(
 ) -> Iterator[dict[str, Any]]:
     """Yield the columns of each cause and of the victim's traffic, with one value or one for each hour."""
     victim = causes[0].victim
-    timed = neighbourhood.select(victim).dropna(subset="latency_s")
+    timed = neighbourhood.select(victim, timed_only=True)
     if timed.empty:
         return
     stride = math.ceil(len(timed) / _MAX_ROWS)

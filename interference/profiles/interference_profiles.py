@@ -95,7 +95,10 @@ def build_interference_profiles(
         factors.index.map(is_unidentified).to_numpy(bool) | may_be_full, ["sensitivity_low", "pressure_low"]
     ] = 0.0
     from_activations = measured[measured["signal"].isna()]
-    for _, own_pairs in from_activations.groupby("victim"):
+    has_found_pair = (
+        from_activations["verdict"].eq(Verdict.FOUND).groupby(from_activations["victim"]).transform("any")
+    )
+    for _, own_pairs in from_activations[has_found_pair].groupby("victim"):
         measured.loc[own_pairs.index, "resource"] = _infer_resources(own_pairs, usage)
 
     caused = _summarize_sides(measured, _score_sides(estimates, factors, "aggressor"), "aggressor", usage.index)
@@ -185,10 +188,7 @@ def _infer_resources(pairs: pd.DataFrame, usage: pd.DataFrame) -> list[str]:
     The victim's slowdown must rise with its neighbours' usage of exactly one resource, and the aggressor must use
     more of it than the median neighbour.
     """
-    unknown = [""] * len(pairs)
-    if not pairs["verdict"].eq(Verdict.FOUND).any():
-        return unknown
-    neighbours = usage.reindex(pairs["aggressor"])
+    neighbours = usage.reindex(pairs["aggressor"], columns=list(AMOUNTS))
     candidates = []
     for resource, column in zip(RESOURCES, AMOUNTS, strict=True):
         amount = neighbours[column].to_numpy(float)
@@ -196,7 +196,7 @@ def _infer_resources(pairs: pd.DataFrame, usage: pd.DataFrame) -> list[str]:
             is_heavy_user = amount > np.nanmedian(amount)
             candidates.append(np.where(is_heavy_user, resource, ""))
     if len(candidates) != 1:
-        return unknown
+        return [""] * len(pairs)
     return [str(name) for name in candidates[0]]
 
 

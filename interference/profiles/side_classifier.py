@@ -62,8 +62,7 @@ def predict_side(usage: pd.DataFrame, pairs: pd.DataFrame, labels: dict[str, boo
             function whose side is predicted.
         labels: Whether the side is high, for the workloads in which it was measured.
     """
-    amounts = usage[[*AMOUNTS, *RESOURCES]]
-    features = encode_usage(amounts).dropna(how="all")
+    features = encode_usage(usage[[*AMOUNTS, *RESOURCES]]).dropna(how="all")
     evidence = _build_pair_features(pairs).reindex(features.index, fill_value=0.0)
     is_example = features.index.isin(labels)
     targets = features[~is_example]
@@ -82,8 +81,7 @@ def predict_side(usage: pd.DataFrame, pairs: pd.DataFrame, labels: dict[str, boo
         if len(examples) < _MIN_EXAMPLES or np.bincount(is_high, minlength=2).min() < _MIN_PER_LABEL:
             abstentions |= dict.fromkeys(group.index, ClassReason.TOO_FEW_EXAMPLES)
             continue
-        known = amounts.loc[examples.index, group.columns]
-        out_of_fold = _cross_validate(known, is_high)
+        out_of_fold = _cross_validate(examples.to_numpy(), is_high)
         has_skill = _beats_chance(examples, is_high) and _predicts_well(out_of_fold, is_high)
         if has_skill or not had_skill:
             tested = dict(zip(examples.index, (out_of_fold > 0.5).tolist(), strict=True))
@@ -91,7 +89,7 @@ def predict_side(usage: pd.DataFrame, pairs: pd.DataFrame, labels: dict[str, boo
         if not has_skill or group.empty:
             abstentions |= dict.fromkeys(group.index, ClassReason.NO_SKILL)
             continue
-        predicted = _predict(known, is_high, amounts.loc[group.index, group.columns], evidence)
+        predicted = _predict(examples, is_high, group, evidence)
         probability |= dict(zip(group.index, predicted.tolist(), strict=True))
     return SidePredictions(probability, abstentions, tested, had_skill)
 
@@ -108,12 +106,12 @@ def _predict(examples: pd.DataFrame, is_high: Mask, targets: pd.DataFrame, evide
     # scikit-learn takes seconds to import, and only clusters with many functions need it.
     from interference.profiles.interference_classifier import INVERSE_PENALTY, InterferenceClassifier, make_regression
 
-    features = pd.concat([examples.join(evidence), examples.join(evidence * 0.0)])
+    features = pd.concat([examples.join(evidence), examples.join(evidence * 0.0)]).to_numpy()
     model = InterferenceClassifier(make_regression(INVERSE_PENALTY / 2)).fit(features, np.tile(is_high, 2))
-    return np.asarray(model.predict_proba(targets.join(evidence)))[:, 1]
+    return np.asarray(model.predict_proba(targets.join(evidence).to_numpy()))[:, 1]
 
 
-def _cross_validate(usage: pd.DataFrame, is_high: Mask) -> Floats:
+def _cross_validate(usage: Floats, is_high: Mask) -> Floats:
     """Return each example's probability from a model that has not seen it."""
     from sklearn.model_selection import StratifiedKFold, cross_val_predict
 

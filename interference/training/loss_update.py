@@ -82,14 +82,10 @@ def update_loss(store: Store, model: Model, read_claims: ReadClaims) -> None:
     """Measure the loss to a saved model's causes in the slices that need it."""
     assert model.period_start and model.period_end
     cluster = model.cluster
-    pairs = store.read(lambda con: query_arrow(con, _FOUND_PAIRS, [cluster, model.model]))
-    workloads = store.read(lambda con: models.read_table(con, model, "workload_assessments"))
-    causes = list_causes(to_frame(pairs), to_frame(workloads))
-    values = {"cluster": cluster, "model": model.model, "gets_full": bool(model.metrics.get("capacity"))}
-    for victim, origin in store.read(lambda con: con.execute(_CROWDED, values).fetchall()):
-        causes.append(KnownCause(Cause.CROWDING, victim, signal="", origin=origin))
     query = "SELECT fingerprint, causes FROM measured_slices WHERE cluster = ?"
-    measured = dict(store.read(lambda con: con.execute(query, [cluster]).fetchall()))
+    causes, measured = store.read(
+        lambda con: (_read_causes(con, model), dict(con.execute(query, [cluster]).fetchall()))
+    )
 
     for source in get_args(slices.Source):
         own = [cause for cause in causes if bool(cause.signal) == (source == "windows")]
@@ -112,10 +108,19 @@ def update_loss(store: Store, model: Model, read_claims: ReadClaims) -> None:
                 rows = _measure_windows(store, model, part, selected, read_claims)
             else:
                 rows = _measure_activations(store, model, part, period, selected)
-            if rows is not None:
-                _save(store, cluster, part, period, rows, victims)
-            store.write(partial(_mark_measured, cluster=cluster, part=part, causes=json.dumps(current)))
-    store.write(partial(_update_gaps, model=model))
+            save = partial(_save, cluster=cluster, part=part, period=period, rows=rows, victims=victims)
+            store.write(partial(save, causes=json.dumps(current)))
+    if model.metrics.get("windows"):
+        store.write(partial(_update_gaps, model=model))
+
+
+def _read_causes(con: DuckDBPyConnection, model: Model) -> list[KnownCause]:
+    pairs = query_arrow(con, _FOUND_PAIRS, [model.cluster, model.model])
+    causes = list_causes(to_frame(pairs), to_frame(models.read_table(con, model, "workload_assessments")))
+    values = {"cluster": model.cluster, "model": model.model, "gets_full": bool(model.metrics.get("capacity"))}
+    for victim, origin in con.execute(_CROWDED, values).fetchall():
+        causes.append(KnownCause(Cause.CROWDING, victim, signal="", origin=origin))
+    return causes
 
 
 def _identify(causes: Sequence[KnownCause]) -> str:
@@ -176,15 +181,20 @@ def _measure_activations(
 
 
 def _save(
-    store: Store, cluster: str, part: Slice, period: Period, rows: pa.Table, victims: Collection[str] | None
+    con: DuckDBPyConnection,
+    cluster: str,
+    part: Slice,
+    period: Period,
+    rows: pa.Table | None,
+    victims: Collection[str] | None,
+    causes: str,
 ) -> None:
-    rows = rows.filter(pc.field("hour") < period.until)
-    if victims is not None:
-        rows = rows.filter(pc.field("victim").isin(list(victims)))
-    store.write(lambda con: loss_queries.replace_loss(con, cluster, part.source, period, rows, victims))
-
-
-def _mark_measured(con: DuckDBPyConnection, cluster: str, part: Slice, causes: str) -> None:
+    """Store a slice's loss, if it has `rows`, and the causes for which it was measured."""
+    if rows is not None:
+        rows = rows.filter(pc.field("hour") < period.until)
+        if victims is not None:
+            rows = rows.filter(pc.field("victim").isin(list(victims)))
+        loss_queries.replace_loss(con, cluster, part.source, period, rows, victims)
     is_obsolete = "fingerprint = ? OR fingerprint NOT IN (SELECT fingerprint FROM slices)"
     con.execute(f"DELETE FROM measured_slices WHERE {is_obsolete}", [part.fingerprint])
     con.execute("INSERT INTO measured_slices VALUES (?, ?, ?)", [cluster, part.fingerprint, causes])

@@ -29,7 +29,7 @@ import numpy as np
 
 from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import factorize_rows
-from featurestore.features.exposure import sweep_exposure, to_matrix
+from featurestore.features.exposure import sweep_exposure
 from featurestore.numeric.quantiles import grouped_quantiles
 from interference.functions.features.activation_arrays import Activations
 
@@ -90,7 +90,8 @@ def _is_next_to_aggressor(activations: Activations, is_long: Mask, is_among_long
     function = activations.function
     recurrences = np.bincount(function, is_among_long & ~is_long)
     is_aggressor = recurrences >= np.maximum(np.bincount(function) / 2, _MIN_RECURRENCES)
-    return _measure_exposures(activations, is_aggressor[function] & ~is_long)[:, 1] >= _MOSTLY
+    is_marked: Mask = is_aggressor[function] & ~is_long
+    return _measure_exposures(activations, is_marked)[:, 1] >= _MOSTLY if is_marked.any() else is_marked
 
 
 def _measure_exposures(activations: Activations, is_marked: Mask) -> Floats:
@@ -101,5 +102,5 @@ def _measure_exposures(activations: Activations, is_marked: Mask) -> Floats:
         activations.node[placed], activations.start[placed], activations.end[placed], group, functions=2
     )
     exposures = np.zeros((len(activations), 2))
-    exposures[placed] = to_matrix(exposure, (len(placed), 2)).real.toarray()
+    exposures[np.repeat(placed[exposure.rows], np.diff(exposure.indptr)), exposure.indices] = exposure.values
     return exposures

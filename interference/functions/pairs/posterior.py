@@ -184,12 +184,12 @@ def _expectation_propagation(precision: Floats, shift: Floats, prior: Floats) ->
     cavity_mean = np.zeros(len(shift))
     cavity_precision = np.ones(len(shift))
     for iteration in range(_EP_MAX_ITERATIONS):
-        covariance = Cholesky(precision, site_precision).inverse()
-        variance = np.maximum(covariance.diagonal(), 1e-12)
+        cholesky = Cholesky(precision, site_precision)
+        variance = np.maximum(cholesky.inverse_diagonal(), 1e-12)
         previous_mean = cavity_mean
         previous_precision = cavity_precision
         cavity_precision = np.maximum(1.0 / variance - site_precision, 1e-6)
-        cavity_mean = (covariance @ (shift + site_shift) / variance - site_shift) / cavity_precision
+        cavity_mean = (cholesky.solve(shift + site_shift) / variance - site_shift) / cavity_precision
         change = np.maximum(
             np.abs(cavity_mean - previous_mean) * np.sqrt(cavity_precision),
             np.abs(cavity_precision / previous_precision - 1.0),

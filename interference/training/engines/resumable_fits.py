@@ -58,8 +58,9 @@ class ResumableFits:
                     n_saved = len(results)
                     saved_at = monotonic()
                 report(len(results))
-        finally:
+        except BaseException:
             self._save(f"{name}-{n_saved}", results[n_saved:])
+            raise
         return results
 
     def _load(self, name: str, kind: type[Result]) -> list[Result] | None:
