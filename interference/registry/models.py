@@ -17,6 +17,7 @@ from featurestore.microseconds import from_micros
 from featurestore.schemas import DETAIL_TABLES
 from featurestore.snapshot import TABLES
 from featurestore.store import loss_queries
+from featurestore.store.database import execute_counting
 from featurestore.store.queries import query_arrow
 from pipeline.errors import BadInput
 
@@ -105,7 +106,7 @@ def save_model(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Ta
             model.code_version,
             model.reason,
             selected,
-            json.dumps(dict(model.metrics), sort_keys=True, allow_nan=False),
+            _encode_metrics(model),
             number,
         ],
     )
@@ -115,6 +116,20 @@ def save_model(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Ta
         [model.cluster, max(0, keep - 1)],
     ).fetchall()
     _delete_models(con, model.cluster, [name for (name,) in expired])
+
+
+def update_model(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Table]) -> None:
+    """Replace the metrics and some tables of a saved model, unless it has been deleted."""
+    key = [model.cluster, model.model]
+    statement = "UPDATE models SET metrics = ? WHERE cluster = ? AND model = ?"
+    if execute_counting(con, statement, [_encode_metrics(model), *key]):
+        for name in tables:
+            con.execute(f"DELETE FROM {_MODEL_TABLES[name]} WHERE cluster = ? AND model = ?", key)
+        insert_tables(con, model.cluster, model.model, tables)
+
+
+def _encode_metrics(model: Model) -> str:
+    return json.dumps(dict(model.metrics), sort_keys=True, allow_nan=False)
 
 
 def insert_tables(con: DuckDBPyConnection, cluster: str, model: str, tables: Mapping[str, pa.Table]) -> None:

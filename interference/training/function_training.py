@@ -74,7 +74,8 @@ def train_functions(
     `clock` returns the time from which the nodes and the usage that a fit has inferred count as known.
 
     Returns:
-        The result, and why it differs from the `previous` model, or "" if it does not.
+        The result, and why it differs from the `previous` model. If it does not, the reason is "", and the result has
+        no tables, except for a newer ``concurrency`` while the fit is postponed.
 
     Raises:
         BadInput: If the store or the directory of the slices cannot be written.
@@ -83,9 +84,12 @@ def train_functions(
     checkpoints = Checkpoints(store, cluster)
     if full:
         checkpoints.delete()
-    period = store.read(lambda con: training_data.choose_period(con, cluster, now, config.period))
-    declarations = store.read(partial(read_declarations, cluster=cluster, period=period))
-    newest = store.read(lambda con: training_data.newest_activation_start(con, cluster, now))
+
+    def read_inputs(con: DuckDBPyConnection) -> tuple[Period, Declarations, datetime | None]:
+        span = training_data.choose_period(con, cluster, now, config.period)
+        return span, read_declarations(con, cluster, span), training_data.newest_activation_start(con, cluster, now)
+
+    period, declarations, newest = store.read(read_inputs)
     is_idle = newest is None or period.until - newest > timedelta(hours=1)
     settings = compute_fingerprint((config.max_activations, options, slices.digest_code()))
     has_same_settings = previous is not None and previous.metrics.get("settings") == settings
@@ -105,8 +109,7 @@ def train_functions(
         is_behind = n_saved < len(plan.to_fit)
         if is_behind and previous is not None and not (n_fitted and has_same_settings):
             # After a change of the settings or the code, old and new slices must not be pooled.
-            result = store.read(partial(_read_previous_result, model=previous, notes=notes))
-            return replace(result, is_behind=True), ""
+            return TrainingResult({}, {**previous.metrics, "damage": notes}, changed=False, is_behind=True), ""
         with slices.write_lock(store), single_threaded_blas():
             try:
                 if is_behind:
@@ -125,11 +128,10 @@ def train_functions(
                 damage.append(str(error))
                 continue
         assert previous is not None
-        result = store.read(partial(_read_previous_result, model=previous, notes=notes))
-        result = replace(result, metrics={**result.metrics, "postponed": plan.postponed})
+        result = TrainingResult({}, {**previous.metrics, "damage": notes, "postponed": plan.postponed}, changed=False)
         if is_idle or not plan.postponed or previous.metrics["postponed"] == plan.postponed:
             return result, ""
-        return _refresh_concurrency(store, cluster, result, plan), "new concurrency; the fit is postponed"
+        return _refresh_concurrency(store, cluster, result, plan), ""
 
     if is_idle:
         summary = replace(summary, tables={**summary.tables, "concurrency": empty_tables()["concurrency"]})
@@ -202,7 +204,7 @@ def _refresh_concurrency(store: Store, cluster: str, result: TrainingResult, pla
     # Attribution needs the hour before, as in a fit.
     data = read_slice(store, cluster, Slice(since, until, since - HOUR_US, until + 2 * training_data.BUCKET_US, 0))
     tables = {**result.tables, "concurrency": measure_concurrency(data, plan.options)}
-    return replace(result, tables=tables, changed=True)
+    return replace(result, tables=tables)
 
 
 def read_declarations(con: DuckDBPyConnection, cluster: str, period: Period) -> Declarations:
@@ -327,8 +329,9 @@ def _chain_fingerprints(parts: Sequence[Slice]) -> list[str]:
     return list(accumulate((part.fingerprint for part in parts), lambda *both: compute_fingerprint(both)))
 
 
-def _read_previous_result(con: DuckDBPyConnection, model: Model, notes: list[str]) -> TrainingResult:
-    tables = models.read_activation_tables(con, model, empty_tables())
-    metrics = {**model.metrics, "pairs": count_statuses(tables["pairs"]), "damage": notes}
-    details = models.read_activation_tables(con, model, (*FIT_TABLES, "interference_profiles"))
-    return TrainingResult(tables, metrics, changed=False, details=details)
+def add_previous_tables(con: DuckDBPyConnection, result: TrainingResult, previous: Model) -> TrainingResult:
+    """Complete a result that has not changed, so that it can become part of a new model."""
+    tables = {**models.read_activation_tables(con, previous, empty_tables()), **result.tables}
+    metrics = {**result.metrics, "pairs": count_statuses(tables["pairs"])}
+    details = models.read_activation_tables(con, previous, FIT_TABLES)
+    return replace(result, tables=tables, metrics=metrics, details=details)

@@ -8,6 +8,7 @@ and other training runs can use the store in the meantime.
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from time import monotonic
 
 from duckdb import DuckDBPyConnection
@@ -18,6 +19,7 @@ from featurestore.store import profile_history, queries, training_data
 from featurestore.store.database import Store
 from interference.profiles.interference_profiles import build_interference_profiles
 from interference.registry import models
+from interference.registry.checkpoints import Checkpoints
 from interference.registry.models import Model
 from interference.registry.snapshot_builder import publish_snapshot
 from interference.training import window_training
@@ -25,11 +27,14 @@ from interference.training.acceptance import EMPTY, HeldBack, check_new_model, c
 from interference.training.config import TrainingConfig
 from interference.training.engines.base import Engine, Progress, SliceSummary, TrainingResult, no_progress
 from interference.training.engines.slice_pooling import Declarations, build_model
-from interference.training.function_training import train_functions
+from interference.training.function_training import add_previous_tables, train_functions
 from interference.training.loss_update import update_loss
 from interference.training.report import OUT_OF_TIME_MESSAGE, TrainingReport, build_report
 from interference.training.window_training import WINDOWS_METRIC
 from pipeline.records import Period
+
+#: The checkpoint that names the last model whose findings were published.
+_ASSESSED = "assessed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +50,7 @@ class Trainer:
         progress: Called with the completed and total work of the fits.
         publish: Publishes the snapshot once the model is saved. By default, it has no findings and no plan.
             It gets the time from which the windows are new, or None if they have been fitted.
+        reads_manifests: Whether `publish` reads the cluster's objects, which can change while a fit is postponed.
     """
 
     store: Store
@@ -54,11 +60,13 @@ class Trainer:
     engine: Engine
     progress: Progress = no_progress
     publish: Callable[[datetime | None], Snapshot] | None = None
+    reads_manifests: bool = True
 
     def train(self, *, full: bool = False, deadline: float | None = None) -> TrainingReport:
         """Train on the cluster's new data, save the model and publish the snapshot.
 
-        No model is saved if nothing changed.
+        No model is saved if nothing changed. While the fit of new activations is postponed, the newest model gets
+        their concurrency.
 
         Args:
             full: Fit all stored data again, even if it has not changed.
@@ -97,8 +105,12 @@ class Trainer:
                     lambda con: training_data.choose_period(con, self.cluster, started, self.config.period)
                 )
             )
-        result = window_training.combine_results(result, windows)
-        if windows.reason or (result.changed and "interference_profiles" not in result.details):
+            if previous and windows.reason and not result.changed:
+                result = self.store.read(partial(add_previous_tables, result=result, previous=previous))
+        is_postponed = result.tables.keys() == {"concurrency"}
+        if "pairs" in result.tables:
+            result = window_training.combine_results(result, windows)
+        if result.changed:
             imported = self.store.read(lambda con: training_data.read_imported_classes(con, self.cluster))
             result = _add_interference_profiles(result, imported)
         finished = self.now()
@@ -116,14 +128,19 @@ class Trainer:
             active=not held_back.reason,
             metrics=result.metrics,
         )
-        self._save(result, model, held_back, finished)
-        if active := self.store.read(lambda con: models.get_active_model(con, self.cluster)):
-            update_loss(self.store, active, self.config.read_claims)
-        if self.publish and (result.changed or not windows.is_postponed):
-            snapshot = self.publish(finished if windows.is_postponed else None)
-        else:  # The collections have assessed all that is new.
-            snapshot = publish_snapshot(self.store, self.config.snapshot_path, finished)
         current_model = model if result.changed else previous or model
+        self._save(result, model, held_back, finished, refreshed=previous if is_postponed else None)
+        checkpoints = Checkpoints(self.store, self.cluster)
+        is_assessed = is_postponed and checkpoints.load(_ASSESSED, str) == current_model.model
+        if not is_assessed and (active := self.store.read(lambda con: models.get_active_model(con, self.cluster))):
+            update_loss(self.store, active, self.config.read_claims)
+        # While the fit of the windows is postponed, the collections have assessed all that is new.
+        has_news = result.changed or (not windows.is_postponed and (self.reads_manifests or not is_assessed))
+        if self.publish and has_news:
+            snapshot = self.publish(finished if windows.is_postponed else None)
+            checkpoints.save(_ASSESSED, current_model.model)
+        else:
+            snapshot = publish_snapshot(self.store, self.config.snapshot_path, finished)
         return build_report(result, current_model, held_back, snapshot.version, duration)
 
     def _validate(self, result: TrainingResult) -> HeldBack:
@@ -132,14 +149,16 @@ class Trainer:
         has_pairs = result.tables["pairs"].num_rows > 0
         return self.store.read(lambda con: check_new_model(con, self.cluster, has_pairs=has_pairs))
 
-    def _save(self, result: TrainingResult, model: Model, held_back: HeldBack, finished: datetime) -> None:
-        """Save the model and a run record in one transaction."""
+    def _save(
+        self, result: TrainingResult, model: Model, held_back: HeldBack, finished: datetime, refreshed: Model | None
+    ) -> None:
+        """Save a run record, with the new model or the new concurrency of the `refreshed` one, in one transaction."""
         job_run = queries.JobRun(
             self.cluster,
             "learn",
             model.created,
             finished,
-            int(result.metrics["activations"]) + result.metrics[WINDOWS_METRIC].get("rows", 0),
+            int(result.metrics["activations"]) + result.metrics.get(WINDOWS_METRIC, {}).get("rows", 0),
             outcome="partial" if held_back.reason == EMPTY else "ok",
             reason=held_back.reason,
             message=held_back.message,
@@ -150,7 +169,10 @@ class Trainer:
         def commit(con: DuckDBPyConnection) -> None:
             if result.changed:
                 models.save_model(con, model, {**result.tables, **result.details})
-            profile_history.record_profiles(con, self.cluster, self.now())
+            if refreshed:
+                models.update_model(con, replace(refreshed, metrics=result.metrics), result.tables)
+            else:
+                profile_history.record_profiles(con, self.cluster, self.now())
             queries.record_run(con, job_run)
 
         self.store.write(commit)

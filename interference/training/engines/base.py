@@ -99,7 +99,7 @@ class TrainingResult:
     """A trained model that has not been validated or saved yet.
 
     Attributes:
-        tables: Snapshot tables by name, without the cluster column.
+        tables: Snapshot tables by name, without the cluster column. They may be missing if nothing `changed`.
         metrics: JSON values to store with the model.
         changed: Whether the model differs from the previous one.
         details: The diagnostic tables (`DETAIL_TABLES`).
