@@ -49,6 +49,7 @@ class PairChecks:
         levels_disagree: The levels make a slowdown likely that the changes refute.
         is_noisy: The standard error exceeds `Thresholds.max_error`.
         exceeds_error: The slowdown exceeds its standard error.
+        has_wide_interval: The interval reaches beyond `Thresholds.excluded_slowdown`, so the pair is not cleared.
         needs_exclusion: A low probability clears the pair only together with `excludes_harm`.
         excludes_harm: The data meets `Thresholds.excluded_slowdown` and `Thresholds.visible_slowdown`.
         is_from_pressure: The estimate describes the victim's waiting, and not its latency.
@@ -96,6 +97,7 @@ class PairChecks:
     levels_disagree: Flags = np.False_
     is_noisy: Flags = np.False_
     exceeds_error: Flags = np.False_
+    has_wide_interval: Flags = np.False_
     needs_exclusion: Flags = np.False_
     excludes_harm: Flags = np.False_
     is_from_pressure: Flags = np.False_
@@ -227,7 +229,7 @@ def decide(pairs: PairChecks) -> list[Reason]:
         Reason.MEMBER_OF_CROWD: is_unlikely & pairs.was_in_crowd,
         Reason.UNEXPLAINED_INCIDENT: is_unlikely & pairs.met_unexplained,
         Reason.NO_EFFECT: is_unlikely & pairs.excludes_harm,
-        Reason.UNLIKELY: is_unlikely,
+        Reason.UNLIKELY: is_unlikely & ~pairs.has_wide_interval,
         Reason.INCONCLUSIVE: np.True_,
     }
     reasons = list(rules)

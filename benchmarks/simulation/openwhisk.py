@@ -269,6 +269,10 @@ class _Cluster:
         activation.resume = partial(next, process, None)
         activation.resume()
 
+    @property
+    def _computing_share(self) -> float:
+        return 2 / 3 if self.conditions.final_wait else 1.0
+
     def _execute(self, activation: _Activation, size: float, done: Callable[[], None]) -> _Process:
         conditions, rng, function = self.conditions, self.rng, activation.pod.workload
         work = self.median[function] * np.exp(self.spread[function] * (0.8 * size + 0.6 * rng.normal()))
@@ -286,7 +290,7 @@ class _Cluster:
             for callee in callees:
                 self._at(self.now + 0.02, partial(self._invoke, callee, activation, size, activation.resume))
             yield from (None for _ in callees)
-        self._compute(activation, work * (2 / 3 if conditions.final_wait else 1.0))
+        self._compute(activation, work * self._computing_share)
         yield
         if conditions.final_wait:
             self._at(self.now + self.median[function] / 3 * rng.lognormal(0.0, 0.3), activation.resume)
@@ -357,13 +361,17 @@ class _Cluster:
             overlaps[activation.pod.workload] += activation.overlap / (activation.end - activation.start)
         horizon = max(activation.end for activation in finished)
         placements = [self._describe_pod(pod) | self._describe_lifetime(pod, horizon) for pod in self.pods]
+        # A victim suffers only while it computes, and a running neighbour does harm only while it computes too.
+        slowdown = self.slowdown * self._computing_share**2
+        if conditions.tail_only:
+            slowdown *= TAIL_SHARE * TAIL_FACTOR
         return History(
             activations=pa.Table.from_pylist([self._describe_activation(activation) for activation in finished]),
             placements=pa.Table.from_pylist(placements),
             windows=pa.Table.from_pylist([row for pod in self.pods for row in self._measure_pod(pod, horizon)]),
             invoker_log=[line for entry in finished if conditions.invoker_logs for line in self._log_lines(entry)],
             names=self.names,
-            slowdown=self.slowdown * (TAIL_SHARE * TAIL_FACTOR if conditions.tail_only else 1.0),
+            slowdown=slowdown,
             overlaps=overlaps,
             nodes=[f"node{activation.pod.node}" for activation in finished],
         )

@@ -59,8 +59,9 @@ class Thresholds:
         found_from_load: The slowdown from which the load curve finds a pair. It allows for errors in its shape.
         likely: A pair is suspected from this probability on.
         unlikely: A pair can be cleared up to this probability.
-        excluded_slowdown: The window model clears a pair only if its own data excludes this slowdown with 95 %
-            confidence. The prior alone, which says that most neighbours are harmless, must clear nobody.
+        excluded_slowdown: A pair is cleared only if this slowdown is excluded with 95 % confidence: by the interval
+            of a function's pair, and by the own data of a service's. The prior alone, which says that most
+            neighbours are harmless, must clear nobody.
         visible_slowdown: In addition, this slowdown must exceed two standard errors of the levels.
         max_error: With a larger standard error, a pair is unknown unless it is found or stands out from that error.
     """

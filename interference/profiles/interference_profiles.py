@@ -31,7 +31,7 @@ from featurestore.records.verdicts import PairStatus, Reason, Verdict
 from featurestore.schemas import INTERFERENCE_PROFILES
 from interference.profiles.classifier_scores import score_classifier
 from interference.profiles.function_profiles import AMOUNTS, RESOURCES
-from interference.profiles.side_classifier import MIN_CONFIDENCE, SidePredictions, predict_side
+from interference.profiles.side_classifier import MAX_DOUBT, MIN_CONFIDENCE, SidePredictions, predict_side
 from pipeline.function_names import is_unidentified
 
 #: The mean over hundreds of functions dilutes a few harmful pairs. So from this share of `MIN_SCORE` on, a function's
@@ -297,7 +297,7 @@ def _complete_side(side: _Side, probability: float | None) -> _Side:
     if probability is None:
         return side
     may_be_high = side.has_harmful_pair or (side.score or 0.0) >= _MARGIN * MIN_SCORE
-    is_low = probability <= 1.0 - MIN_CONFIDENCE and not may_be_high
+    is_low = probability <= MAX_DOUBT and not may_be_high
     return replace(side, is_high=probability >= MIN_CONFIDENCE, is_low=is_low)
 
 

@@ -19,8 +19,10 @@ from featurestore.records.interference_classes import ClassReason
 from interference.profiles.function_profiles import AMOUNTS, RESOURCES
 from interference.profiles.usage_encoding import encode_usage
 
-#: A side is predicted only if it is high, or low, with at least this probability.
+#: A side is predicted to be high from this probability on.
 MIN_CONFIDENCE: Final = 0.8
+#: It is predicted to be low up to this one. A wrong "neutral" hides harm, whereas "unknown" only asks for more runs.
+MAX_DOUBT: Final = 0.05
 #: The classifier needs this many examples, and the second number each of high and of low ones.
 _MIN_EXAMPLES: Final = 15
 _MIN_PER_LABEL: Final = 3

@@ -7,12 +7,13 @@ from diagnosis.incidents.shortages import detection
 from featurestore.records.impact import IMPACT, Spell
 from featurestore.records.interference_classes import MIN_SCORE
 from featurestore.records.verdicts import THRESHOLDS
-from interference.profiles.side_classifier import MIN_CONFIDENCE
+from interference.profiles.side_classifier import MAX_DOUBT, MIN_CONFIDENCE
 from pipeline.formats import format_duration, format_share
 
 
 def markdown() -> str:
     """Return the page."""
+    excluded = format_share(THRESHOLDS.excluded_slowdown)
     return f"""\
 # Thresholds
 
@@ -66,12 +67,13 @@ The probability is that of a slowdown of at least {format_share(MIN_SCORE)}. Fur
 |---|---|
 | `found` | At least {format_share(THRESHOLDS.found)} |
 | `suspected` | At least {format_share(THRESHOLDS.likely)} |
-| `cleared` | At most {format_share(THRESHOLDS.unlikely)} |
+| `cleared` | At most {format_share(THRESHOLDS.unlikely)}, and a slowdown above {excluded} is ruled out |
 
 ## Classes
 
 A workload is noisy if it slows its neighbours down by {format_share(MIN_SCORE)} on average. It is sensitive if they
-slow it down by as much. The classifier makes a prediction only if it is {format_share(MIN_CONFIDENCE)} sure.
+slow it down by as much. The classifier predicts either only if it is {format_share(MIN_CONFIDENCE)} sure, and
+rules it out only if it is {format_share(1 - MAX_DOUBT)} sure.
 """
 
 

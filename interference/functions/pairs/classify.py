@@ -62,7 +62,7 @@ class PairTable:
         victim: Function code of the victim.
         aggressor: Function code of the aggressor.
         reason: The rule that decided the verdict. Pairs whose status is unknown or related have NaN estimates.
-        slowdown: Posterior median of the effect on the mean duration, as a fraction.
+        slowdown: The effect on the mean duration, as a fraction.
         low: Lower end of the credible interval.
         high: Upper end of the credible interval.
         probability: Probability that the slowdown exceeds the minimum effect.
@@ -151,6 +151,9 @@ def classify_pairs(
     slowdown[is_sized] = np.where(is_closer, own_size, slowdown[is_sized])
     low[is_sized] = np.minimum(low[is_sized], own_low)
     high[is_sized] = np.maximum(high[is_sized], own_high)
+    # Either size is still too low for a clear effect, and its own runs alone are too noisy.
+    is_clear = is_sized & (probability >= THRESHOLDS.found)
+    slowdown[is_clear] = np.clip((slowdown + np.expm1(estimate)) / 2, low, high)[is_clear]
     doubt = {fit.victim: fit.node_doubt for fit in fits if fit.node_doubt}
     if doubt:
         high *= 1.0 + _DOUBT_WIDENING * np.sqrt([doubt.get(victim, 0.0) for victim in pairs.victim.tolist()])
@@ -180,6 +183,7 @@ def classify_pairs(
         has_prediction=has_prediction,
         may_be_full=np.bool_(may_be_full),
         is_left_out=is_left_out,
+        has_wide_interval=high > THRESHOLDS.excluded_slowdown,
     )
     reasons = decide(checks)
     withheld = {reason for reason in Reason if reason.status in (PairStatus.UNKNOWN, PairStatus.RELATED)}

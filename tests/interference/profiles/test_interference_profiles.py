@@ -151,7 +151,7 @@ def predict(cores, pairs=(), usage=None):
 
 @pytest.mark.slow
 def test_a_new_function_gets_the_class_of_those_with_similar_usage():
-    profiles = predict(np.tile([1, 4], 10))
+    profiles = predict(np.tile([1, 4], 30))
     assert describe_profile(profiles["heavy"]) == "noisy: predicted from functions with similar usage"
     assert profiles["light"]["interference_class"] == "sensitive"
     assert outcome(profiles["blank"]) == ("unknown", "no_usage")
@@ -161,10 +161,11 @@ def test_a_new_function_gets_the_class_of_those_with_similar_usage():
 
 
 @pytest.mark.slow
-def test_a_measured_side_is_kept_and_the_other_is_completed():
-    harmless = [pair(victim, "heavy", 0.0) for victim in ("f0", "f2", "f4")]
-    profile = predict(np.tile([1, 4], 10), harmless)["heavy"]
-    assert (profile["interference_class"], profile["class_source"]) == ("neutral", "predicted")
+@pytest.mark.parametrize(("n_each", "expected"), [(30, ("neutral", "predicted")), (10, ("unknown", None))])
+def test_a_measured_side_is_kept_and_the_other_is_ruled_out_only_by_many_examples(n_each, expected):
+    harmless = [pair(f"f{index}", "heavy", 0.0) for index in (0, 2, 4)]
+    profile = predict(np.tile([1, 4], n_each), harmless)["heavy"]
+    assert (profile["interference_class"], profile["class_source"]) == expected
     assert profile["noisy_probability"] is None and profile["sensitive_probability"] < 0.2
 
 

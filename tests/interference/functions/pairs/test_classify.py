@@ -109,6 +109,16 @@ def test_a_rare_pair_gets_the_product_unless_its_own_runs_are_precise(se, expect
     assert set(table.verdict) == {"unknown"}
 
 
+def test_a_pair_is_not_cleared_while_its_interval_allows_a_notable_slowdown():
+    # Among mostly harmless pairs, an estimate of 8 +- 10 % makes interference unlikely, but rules out nothing.
+    others = [make_fit(victim, [0.0] * 7 + [0.3], [0.02] * 8, [200] * 8) for victim in range(1, 8)]
+    table = classify_dense([make_fit(0, [0.0, 0.08] + [0.0] * 6, [0.02, 0.1] + [0.02] * 6, [200] * 8), *others])
+    is_unlikely = table.probability <= 0.1
+    is_cleared = np.array(table.verdict) == "cleared"
+    assert is_cleared[row(table, 0, 2)]
+    assert is_unlikely[row(table, 0, 1)] and not is_cleared[row(table, 0, 1)]
+
+
 def test_prediction_does_not_accuse_a_pair_against_its_own_data():
     table = classify_dense(harmful_cluster([NAN, -0.05, *[0.4] * 6], [NAN, 0.14, *[0.02] * 6], [0, 50, *[200] * 6]))
     assert table.probability[row(table, 0, 1)] < 0.9 < table.probability[row(table, 1, 0)]
