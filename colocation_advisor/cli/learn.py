@@ -108,7 +108,8 @@ def learn(
 
     from featurestore.store.database import Store
     from jobs.config import cluster_names
-    from jobs.history import learn as learn_job
+    from jobs.history import housekeeping
+    from jobs.history.unchanged_training import train_if_changed
 
     modes = (("--full", full), ("--list", list_models), ("--use", use is not None))
     if conflicts := [name for name, enabled in modes if enabled][1:]:
@@ -121,7 +122,9 @@ def learn(
     elif master is not None:
         raise BadInput("--master: requires --engine spark")
     store = Store(settings.store.path, settings.store.deadline)
-    available = learn_job.list_clusters(settings, store) if settings.clusters or settings.store.path.exists() else []
+    available = (
+        housekeeping.list_clusters(settings, store) if settings.clusters or settings.store.path.exists() else []
+    )
     for name in cluster or ():
         cluster_names.require_known_cluster(name, available, ())
     if not available:
@@ -135,28 +138,18 @@ def learn(
     limit_heap_growth()
     outcomes = []
     has_failed = False
-    with progress_bar() as bar:
-        names = cluster or available
-        for index, name in enumerate(names):
-            try:
-                outcome = learn_job.run_training(
-                    settings,
-                    name,
-                    now=partial(_read_training_clock, settings),
-                    full=full,
-                    store=store,
-                    progress=track_progress(bar, f"learning {name}", "fits"),
-                    engine=learn_job.choose_engine(master),
-                    deadline=_share_time(deadline, len(names) - index),
-                )
-            except PermanentError as error:  # While Spark is down, expired data must still be deleted.
-                warn(f"{name}: {error}")
-                has_failed = True
-            else:
-                outcomes.append(outcome)
-    learn_job.join_decision_outcomes(store, utc_now())
+    names = cluster or available
+    now = partial(_read_training_clock, settings)
+    for index, name in enumerate(names):
+        train = partial(_train, settings, store, name, master, _share_time(deadline, len(names) - index), full=full)
+        try:
+            outcomes.append(train_if_changed(settings, store, name, now, train, full=full))
+        except PermanentError as error:  # While Spark is down, expired data must still be deleted.
+            warn(f"{name}: {error}")
+            has_failed = True
+    housekeeping.join_decision_outcomes(store, utc_now())
     update_trials(settings)
-    learn_job.apply_retention(settings, store, utc_now())
+    housekeeping.apply_retention(settings, store, utc_now())
     for outcome in outcomes:
         if outcome.message:
             unchanged = not outcome.changed and not outcome.held_back and not outcome.behind
@@ -167,6 +160,24 @@ def learn(
         raise typer.Exit(EXIT_BAD_INPUT)
     is_partial = any(outcome.held_back == "empty" or outcome.behind for outcome in outcomes)
     raise typer.Exit(EXIT_PARTIAL if is_partial else EXIT_OK)
+
+
+def _train(
+    settings: "Settings", store: "Store", cluster: str, master: str | None, deadline: float | None, *, full: bool
+) -> "TrainingReport":
+    from jobs.history.learn import choose_engine, run_training
+
+    with progress_bar() as bar:
+        return run_training(
+            settings,
+            cluster,
+            now=partial(_read_training_clock, settings),
+            full=full,
+            store=store,
+            progress=track_progress(bar, f"learning {cluster}", "fits"),
+            engine=choose_engine(master),
+            deadline=deadline,
+        )
 
 
 def _share_time(deadline: float | None, n_clusters: int) -> float | None:

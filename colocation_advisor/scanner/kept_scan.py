@@ -25,7 +25,6 @@ from featurestore.records.findings import Findings
 from featurestore.snapshot import TABLES, Snapshot, empty_snapshot
 from featurestore.store.database import Store
 from featurestore.store.window_queries import count_windows
-from interference.registry.slices import digest_code
 from interference.registry.snapshot_file import load_snapshot, write_snapshot
 from pipeline.clients.kubeconfig import list_login_files
 from pipeline.collectors.windows.survey import count_series
@@ -33,20 +32,10 @@ from pipeline.errors import ColocationError, CorruptFileError
 from pipeline.formats import format_duration
 from pipeline.records import Period
 from pipeline.times import format_time
+from pipeline.version import digest_packages
 
 T = TypeVar("T")
 
-#: A change to the code of any of these packages can change a result.
-PACKAGES: Final = (
-    "colocation_advisor",
-    "pipeline",
-    "featurestore",
-    "interference",
-    "diagnosis",
-    "rules",
-    "remedies",
-    "jobs",
-)
 _SNAPSHOT_FILE: Final = "result.snapshot"
 _RECORD_SUFFIX: Final = ".record"
 
@@ -184,7 +173,7 @@ def _name_record(options: ScanOptions) -> str:
     """Return a digest of the code, of the login, and of all options that do not only select from a result."""
     settings = replace(options, days=0, since=None, until=None, namespaces=(), workload=None)
     settings = replace(settings, cache_directory=None, cached=False, processes=False)
-    digest = hashlib.sha256(repr((digest_code(packages=PACKAGES), settings, parse_headers(options))).encode())
+    digest = hashlib.sha256(repr((digest_packages(), settings, parse_headers(options))).encode())
     login_files = list_login_files(options.kubeconfig, options.context)
     for path in filter(None, [*login_files, options.token_file, options.cert_file]):
         digest.update(os.fsencode(path))

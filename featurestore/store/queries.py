@@ -361,7 +361,7 @@ def list_stored_clusters(con: DuckDBPyConnection) -> list[str]:
     return [
         cluster
         for (cluster,) in con.execute(
-            " UNION ".join(map(_select_clusters, _list_cluster_tables(con))) + " ORDER BY 1"
+            " UNION ".join(map(_select_clusters, list_cluster_tables(con))) + " ORDER BY 1"
         ).fetchall()
     ]
 
@@ -374,7 +374,7 @@ def purge_cluster(
     Each table takes one transaction; repeat the call if it is interrupted. `progress` is called with the number of
     tables processed and the total.
     """
-    tables = store.read(_list_cluster_tables)
+    tables = store.read(list_cluster_tables)
     deleted = dict[str, int]()
     for done, table in enumerate(tables, 1):
 
@@ -387,7 +387,8 @@ def purge_cluster(
     return deleted
 
 
-def _list_cluster_tables(con: DuckDBPyConnection) -> list[str]:
+def list_cluster_tables(con: DuckDBPyConnection) -> list[str]:
+    """Return the sorted names of the tables that have the column ``cluster``."""
     return [name for (name,) in con.execute(_CLUSTER_TABLES).fetchall()]
 
 

@@ -100,7 +100,7 @@ def update_findings(
     seen = store.read(lambda con: collected_windows.read_seen_metrics(con, cluster))
     inventory = take_inventory(seen, (at - DAY).timestamp(), at.timestamp(), has_api=api is not None)
     policy = client_factories.build_policy(settings, cluster)
-    unfinished = Path(f"{store.path}.assessing.{quote(cluster, safe='')}")
+    unfinished = _locate_marker(store, cluster)
     saved: list[Findings] = []
 
     def save(findings: Findings) -> None:
@@ -140,6 +140,18 @@ def update_findings(
     unfinished.unlink()
     if cluster in snapshot.models:
         save_plots(store, snapshot, cluster, saved[-1])
+
+
+def is_assessed(store: Store, cluster: str) -> bool:
+    """Return whether the cluster's last assessment was finished, with its plan."""
+    report = store.read(lambda con: findings_table.read_report(con, cluster))
+    has_plan = report is not None and published.NO_PLAN_NOTE not in report.notes
+    return has_plan and not _locate_marker(store, cluster).exists()
+
+
+def _locate_marker(store: Store, cluster: str) -> Path:
+    """Return the file that exists from the start of an assessment until it has saved findings."""
+    return Path(f"{store.path}.assessing.{quote(cluster, safe='')}")
 
 
 def _save_findings(con: DuckDBPyConnection, cluster: str, findings: Findings) -> None:

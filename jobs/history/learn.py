@@ -1,17 +1,12 @@
-"""The ``learn`` job, which trains a cluster's interference model locally or on Spark.
+"""The ``learn`` job, which trains a cluster's interference model locally or on Spark."""
 
-After training, it matches past placement decisions with their results and deletes expired data.
-"""
-
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
 
 from diagnosis.place.stored_claims import read_claims
-from featurestore.store import decisions, imported_pods, queries, training_data
-from featurestore.store.activation_pods import count_cold_starts_and_pods, count_unmatched_pods
-from featurestore.store.control_store import ControlStore
+from featurestore.store import imported_pods, queries, training_data
 from featurestore.store.database import Store
 from interference.registry import models
 from interference.training.config import TrainingConfig
@@ -23,9 +18,8 @@ from interference.training.trainer import Trainer
 from jobs.config import Settings
 from jobs.history.findings_update import assess_and_publish
 from jobs.history.sources import reconcile_action_pods
-from jobs.trial.trial_store import list_trials
-from pipeline.errors import ColocationError, PermanentError
-from pipeline.records import Period
+from jobs.history.unchanged_training import add_pod_notes
+from pipeline.errors import PermanentError
 from pipeline.version import code_version
 
 
@@ -73,12 +67,7 @@ def run_training(
             session.write(lambda con: queries.record_run(con, run))
             publish()  # Servers drop the learned terms of a snapshot that has become stale.
             raise
-        period = Period(report.period_start, report.period_end)
-        report = report.with_unmatched_logs(session.read(lambda con: count_unmatched_pods(con, cluster, period)))
-        if report.attribution.get("ambiguous"):
-            counts = session.read(lambda con: count_cold_starts_and_pods(con, cluster, period))
-            report = report.with_missing_pods(*counts)
-        return report
+        return add_pod_notes(session, report)
 
 
 def _reconcile_since_last_model(settings: Settings, store: Store, cluster: str) -> None:
@@ -108,29 +97,3 @@ def training_config(settings: Settings) -> TrainingConfig:
         min_effect=settings.learn.min_effect,
         read_claims=read_claims,
     )
-
-
-def list_clusters(settings: Settings, store: Store) -> list[str]:
-    """Return the configured clusters, followed by the other clusters that have stored history."""
-    configured = [cluster.name for cluster in settings.clusters]
-    return configured + [name for name in store.read(training_data.list_clusters) if name not in configured]
-
-
-def join_decision_outcomes(store: Store, at: datetime) -> int:
-    """Record where the pod of each webhook decision ran, and how long its activations took.
-
-    Returns:
-        The number of decisions whose pod was found.
-    """
-    return store.write(lambda con: decisions.update_outcomes(con, at))
-
-
-def apply_retention(settings: Settings, store: Store, at: datetime) -> Mapping[str, int]:
-    """Delete expired rows. Return the number of deleted rows by table."""
-    limits = settings.store
-    retention = queries.Retention(limits.retention, limits.retention, 3 * limits.retention, 3 * limits.retention)
-    try:
-        trials = [stored.trial.id for stored in list_trials(ControlStore(limits.control, limits.deadline))]
-    except ColocationError:  # Training does not need the control store, and colocate doctor reports its damage.
-        trials = None
-    return store.write(lambda con: queries.apply_retention(con, at, retention, trials))

@@ -153,7 +153,7 @@ def test_without_spark_the_model_stays_and_the_health_names_the_reason(home, sto
     monkeypatch.setitem(sys.modules, "pyspark", None)
     monkeypatch.setenv("COLOCATE_LEARN__SPARK_MASTER", "spark://head:7077")
     cleanups = []
-    monkeypatch.setattr("jobs.history.learn.apply_retention", lambda *arguments: cleanups.append(arguments))
+    monkeypatch.setattr("jobs.history.housekeeping.apply_retention", lambda *arguments: cleanups.append(arguments))
     assert run(home) == 2
     assert "spark://head:7077: pyspark is not installed" in capsys.readouterr().err.splitlines()[-1]
     [health] = [row for row in store.read(queries.read_source_health).to_pylist() if row["source"] == "learn"]

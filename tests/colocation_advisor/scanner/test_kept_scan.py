@@ -17,6 +17,7 @@ from colocation_advisor.scanner.options import ScanOptions
 from colocation_advisor.scanner.question import answer_from_kept_scan
 from colocation_advisor.scanner.release_cluster import read_recent_scan
 from pipeline.errors import BadInput
+from pipeline.version import PACKAGES
 from tests.support.prometheus import needs_prometheus, start_prometheus
 from tests.support.service_metrics import END, START, write_history
 
@@ -126,8 +127,8 @@ def test_a_scan_with_another_login_is_not_used(
 
 def test_a_scan_by_other_code_is_not_used(options: ScanOptions, monkeypatch: pytest.MonkeyPatch) -> None:
     project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())
-    assert set(kept_scan.PACKAGES) == set(project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"])
-    monkeypatch.setattr(kept_scan, "digest_code", lambda packages: "new code")
+    assert set(PACKAGES) == set(project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"])
+    monkeypatch.setattr(kept_scan, "digest_packages", lambda: "new code")
     assert not is_answered(options)
 
 

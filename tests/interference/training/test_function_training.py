@@ -17,7 +17,7 @@ from interference.training import function_training
 from interference.training.engines import cluster_traits, slice_fit
 from interference.training.engines.local import LocalEngine
 from jobs.config import LearnSettings, Settings, StoreSettings
-from jobs.history import importing, learn
+from jobs.history import housekeeping, importing, learn
 from tests.support.history import BEGIN, BEGIN_US, build_activations, ingest_rows
 
 pytestmark = pytest.mark.slow
@@ -182,7 +182,7 @@ def test_a_pair_is_remembered_with_its_age_after_60_days_apart(installation):
     before = installation.learn(2, simulate(range(2)))[PAIR]
     for day in (32, 62):
         installation.learn(day, simulate(range(day - 4, day), apart=True))
-        learn.apply_retention(installation.settings, installation.store, BEGIN + (day + 1) * DAY)
+        housekeeping.apply_retention(installation.settings, installation.store, BEGIN + (day + 1) * DAY)
     after = installation.learn(63, full=True)[PAIR]
     assert installation.fitted == [58, 61] and installation.count_slices() == 3
     assert after["status"] == "observed" and after["probability"] > 0.99

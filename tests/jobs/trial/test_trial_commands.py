@@ -20,7 +20,7 @@ from featurestore.store.database import Store
 from interference.registry import snapshot_file
 from interference.registry.snapshot_builder import publish_snapshot
 from jobs.config import Settings, load_settings
-from jobs.history import learn
+from jobs.history import housekeeping
 from jobs.trial.assignment import draw_enrolment
 from jobs.trial.lifecycle import TrialOptions, start_trial
 from jobs.trial.trial_store import list_trials
@@ -142,7 +142,7 @@ def test_enrolments_of_an_existing_trial_outlive_decisions(colocate: Colocate) -
             con.execute("INSERT INTO trial_enrolments VALUES (?, ?, ?, 'c1', 'shop', 'w', 'advised', 0.2, NULL)", row)
 
     store.write(insert)
-    learn.apply_retention(Settings(), store, now)
+    housekeeping.apply_retention(Settings(), store, now)
     assert set(select(store, "SELECT trial, enrolment FROM trial_enrolments")) == {
         (trial, "100 days"),
         ("deleted", "1 days"),

@@ -1,0 +1,38 @@
+"""Checksums of a cluster's rows, which show whether any of its tables has changed."""
+
+from collections.abc import Mapping
+from typing import Final, TypeVar
+
+from duckdb import DuckDBPyConnection
+
+from featurestore.store.queries import list_cluster_tables
+
+_Value = TypeVar("_Value")
+
+#: The tables that a training and its assessment write. All others count as their input.
+_RESULT_TABLES: Final = frozenset(
+    {
+        *("models", "slices", "measured_slices", "activation_usage", "superseded_usage", "profile_history"),
+        *("pairs", "pair_evidence", "pair_plots", "window_pairs", "fits", "covariates", "co_runner_sets"),
+        *("baselines", "latencies", "concurrency", "node_causes", "hourly_loss"),
+        *("function_profiles", "workload_profiles", "interference_profiles", "workload_assessments"),
+        *("plans", "findings", "problems", "alerts", "changes", "settings", "proofs", "chosen_fixes"),
+    }
+)
+
+
+def digest_tables(con: DuckDBPyConnection, cluster: str) -> dict[str, int]:
+    """Return a checksum for each table with rows of a cluster. The runs and the models' metrics are left out."""
+    sources = {table: table for table in list_cluster_tables(con) if table != "runs"}
+    sources["models"] = "(SELECT * EXCLUDE (metrics) FROM models)"
+    selects = [
+        f"SELECT '{table}', sum(hash(*COLUMNS(*))) AS digest FROM {source} WHERE cluster = $cluster"
+        for table, source in sources.items()
+    ]
+    query = f"FROM ({' UNION ALL '.join(selects)}) WHERE digest IS NOT NULL ORDER BY ALL"
+    return dict(con.execute(query, {"cluster": cluster}).fetchall())
+
+
+def select_inputs(digests: Mapping[str, _Value]) -> dict[str, _Value]:
+    """Leave out the tables that a training writes."""
+    return {table: digest for table, digest in digests.items() if table not in _RESULT_TABLES}

@@ -1,0 +1,37 @@
+"""The steps of ``colocate learn`` around the training: list the clusters, join the decisions, and delete old data."""
+
+from collections.abc import Mapping
+from datetime import datetime
+
+from featurestore.store import decisions, queries, training_data
+from featurestore.store.control_store import ControlStore
+from featurestore.store.database import Store
+from jobs.config import Settings
+from jobs.trial.trial_store import list_trials
+from pipeline.errors import ColocationError
+
+
+def list_clusters(settings: Settings, store: Store) -> list[str]:
+    """Return the configured clusters, followed by the other clusters that have stored history."""
+    configured = [cluster.name for cluster in settings.clusters]
+    return configured + [name for name in store.read(training_data.list_clusters) if name not in configured]
+
+
+def join_decision_outcomes(store: Store, at: datetime) -> int:
+    """Record where the pod of each webhook decision ran, and how long its activations took.
+
+    Returns:
+        The number of decisions whose pod was found.
+    """
+    return store.write(lambda con: decisions.update_outcomes(con, at))
+
+
+def apply_retention(settings: Settings, store: Store, at: datetime) -> Mapping[str, int]:
+    """Delete expired rows. Return the number of deleted rows by table."""
+    limits = settings.store
+    retention = queries.Retention(limits.retention, limits.retention, 3 * limits.retention, 3 * limits.retention)
+    try:
+        trials = [stored.trial.id for stored in list_trials(ControlStore(limits.control, limits.deadline))]
+    except ColocationError:  # Training does not need the control store, and colocate doctor reports its damage.
+        trials = None
+    return store.write(lambda con: queries.apply_retention(con, at, retention, trials))
