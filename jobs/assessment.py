@@ -143,7 +143,7 @@ def assess(evidence: Evidence, windows: pa.Table, options: AssessmentOptions) ->
 
 @dataclass(frozen=True, kw_only=True)
 class _Inputs:
-    """What the stages read. None of them changes it.
+    """The inputs of the stages. None of them changes these.
 
     Attributes:
         evidence: The results of the fits and the incidents.
@@ -223,8 +223,8 @@ def _gather_evidence(built: Findings, inputs: _Inputs) -> tuple[Findings, set[st
     """Measure the circumstances, and link the findings with one cause. Also return the IDs of the unfelt ones."""
     options = inputs.options
     nodes = inputs.cluster.state.nodes if inputs.cluster else ()
-    kept = inputs.earlier if options.keeps_measurements else None
-    measured = add_measurements(built, inputs.history, options.functions, nodes, kept)
+    earlier = inputs.earlier if options.keeps_measurements else None
+    measured = add_measurements(built, inputs.history, options.functions, nodes, earlier)
     ratings = rate_harm(measured.all_causes, inputs.loss, proofs={})
     unfelt = {name for name, rating in ratings.items() if rating.level is None}
     solved = [each for each in (options.previous or Findings()).all_causes if each.is_solved]

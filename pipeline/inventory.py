@@ -119,7 +119,7 @@ EXPORTERS: Final = {metric: exporter for exporter, metrics in METRICS.items() fo
 
 #: Both tenants and monitoring stacks often end up in this namespace.
 DEFAULT_NAMESPACE: Final = "default"
-#: How to trust a namespace, which replaces ``{}``, in a scan and in the settings.
+#: The advice for trusting a namespace, which replaces ``{}``, in a scan and in the settings.
 TRUST_OPTION: Final = "add --monitoring-namespace {}"
 TRUST_SETTING: Final = "add {} to prometheus.monitoring_namespaces"
 

@@ -135,7 +135,7 @@ class PodResize(NamedTuple):
 
 
 class ReportedStatus(StrEnum):
-    """What Kubernetes reported about an exit. Each can mislead; see `diagnosis.incidents.lifecycle.exits`."""
+    """The reports of Kubernetes about an exit. Each can mislead; see `diagnosis.incidents.lifecycle.exits`."""
 
     RESTARTED = auto()
     OOM_KILLED = auto()

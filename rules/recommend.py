@@ -83,7 +83,7 @@ _SHARED_RULES: Final = ("usable", "capacity", "own", "least_loaded", "most_free"
 #: The categories of the rules whose terms apply in mode declared.
 _DECLARED: Final = ("scheduler_check", "user_specified")
 
-#: What the required terms of each rule enforce.
+#: The requirement that the required terms of each rule enforce.
 _REQUIREMENTS: Final[Mapping[str, str]] = {
     "hardware": "the hardware that the pod's workflow requires",
     "hosts": "the pod's host constraints",

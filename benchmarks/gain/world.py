@@ -44,7 +44,7 @@ _STOCK_SLOTS: Final = 45
 
 
 class Steering(NamedTuple):
-    """What changes the scheduler's choice for one pod.
+    """The preferences that change the scheduler's choice for one pod.
 
     Attributes:
         avoids: The weights of the pod's preferred anti-affinity, by the other workload.
@@ -343,7 +343,7 @@ class Run:
         self.preference = np.zeros(self.count.shape)
         for number, nodes in change.prefers.items():
             self.preference[number, nodes] = 100
-        self.is_shunned = np.isin(np.arange(len(self.cores)), change.pool) & (self.preference == 0)
+        self.avoids_pool_node = np.isin(np.arange(len(self.cores)), change.pool) & (self.preference == 0)
         self.request[list(change.requests)] = list(change.requests.values())
         self.limit[list(change.limits)] = list(change.limits.values())
         self.limit = np.maximum(self.limit, self.request)
@@ -460,7 +460,7 @@ class Run:
             self.allowed[number],
             repulsion,
             self.preference[number] + steering.preference,
-            steering.bonus - 300.0 * self.is_shunned[number],
+            steering.bonus - 300.0 * self.avoids_pool_node[number],
             self.rng.standard_normal(len(self.cores)),
         )
         self.node[replica] = node if steering.node is None else steering.node

@@ -118,8 +118,8 @@ def read_acceptances(
 
 
 def _list_ids_in_use(findings: Findings, earlier: Findings) -> dict[Subject, str]:
-    kept = keep_acceptances(findings, earlier).records
-    return {_identify(record): record.id for record in kept if record.until}
+    records = keep_acceptances(findings, earlier).records
+    return {_identify(record): record.id for record in records if record.until}
 
 
 def keep_acceptances(findings: Findings, previous: Findings) -> Acceptances:

@@ -15,7 +15,7 @@ from featurestore.records.findings import Crowding
 from featurestore.records.impact import IMPACT
 from featurestore.records.verdicts import Verdict
 
-#: A crowd has at least this many members. A culprit with a larger share of its victim's loss is none of them.
+#: A crowd has at least this many members. A culprit with a larger share of its victim's loss is no member.
 _MIN_MEMBERS: Final = 3
 #: The members that are listed add up to this share of the crowd's estimated delay.
 _LISTED_SHARE: Final = 0.9

@@ -4,13 +4,13 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
-from diagnosis.findings.status import Case, Grade, Status, decide_grade
+from diagnosis.findings.status import Case, FindingStatus, Grade, decide_grade
 from diagnosis.harm.impact import Rating
 from featurestore.records.findings import Finding, Findings
 from featurestore.records.proofs import write_receipt
 
 
-def join_statuses(cases: Iterable[Case], statuses: Mapping[str, Status]) -> list[Finding]:
+def join_statuses(cases: Iterable[Case], statuses: Mapping[str, FindingStatus]) -> list[Finding]:
     """Return the finding of each case with its proof, its rating and its status."""
     return [_join_status(case, statuses[case.finding.id]) for case in cases]
 
@@ -25,7 +25,7 @@ def join_ratings(findings: Findings, ratings: Mapping[str, Rating]) -> Findings:
     return findings.with_causes(joined)
 
 
-def _join_status(case: Case, status: Status) -> Finding:
+def _join_status(case: Case, status: FindingStatus) -> Finding:
     finding = _join_rating(case.finding, case.rating, status.grade)
     proof = case.proof
     return replace(

@@ -123,8 +123,8 @@ class Grade(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Status:
-    """What `RULES` decide for one case. `featurestore.records.findings` describes the fields."""
+class FindingStatus:
+    """The result of `RULES` for one case. `featurestore.records.findings` describes the fields."""
 
     grade: Grade
     state: FindingState
@@ -183,7 +183,7 @@ def _decide(case: Case, column: str) -> Any:
     return next(value for rule in RULES if (value := getattr(rule, column)) is not None and rule.applies(case))
 
 
-def decide_statuses(cases: Sequence[Case]) -> dict[str, Status]:
+def decide_statuses(cases: Sequence[Case]) -> dict[str, FindingStatus]:
     """Return the status of each case by the ID of its finding."""
     listed = [case.finding for case in cases if _decide(case, "is_listed")]
     # A call that only the caller reports must not change the status of another workload's finding.
@@ -196,7 +196,7 @@ def decide_statuses(cases: Sequence[Case]) -> dict[str, Status]:
     return statuses
 
 
-def decide_status(case: Case) -> Status:
+def decide_status(case: Case) -> FindingStatus:
     """Return the status of one case."""
     course = case.course
     state = _decide(case, "state")
@@ -207,7 +207,7 @@ def decide_status(case: Case) -> Status:
         FindingState.ACTIVE: course.since,
         FindingState.WITHDRAWN: course.since,
     }
-    return Status(
+    return FindingStatus(
         grade=decide_grade(case),
         state=state,
         since=starts.get(state, changed_at),

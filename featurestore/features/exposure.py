@@ -174,9 +174,9 @@ def _sweep_node(members: Ids, start: Ints, end: Ints, function: Ids, weight: Int
         until = end[nearby] + place * span
         own_weight = np.where(function[nearby] == lowest + place, weight[nearby], 0)
         overlap = running.integral(until) - running.integral(since) - own_weight * length[nearby]
-        kept = np.flatnonzero(overlap > 0)
-        others_at_end = running.units_before(until[kept]) - own_weight[kept]
-        columns.append((nearby[kept], lowest + place[kept], overlap[kept] / length[nearby[kept]], others_at_end))
+        met = np.flatnonzero(overlap > 0)
+        others_at_end = running.units_before(until[met]) - own_weight[met]
+        columns.append((nearby[met], lowest + place[met], overlap[met] / length[nearby[met]], others_at_end))
 
     row, column, values, end_counts = map(np.concatenate, zip(*columns, strict=True))
     by_row = np.argsort(row, kind="stable")

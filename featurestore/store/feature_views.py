@@ -22,7 +22,7 @@ from featurestore.store.queries import query_arrow
 from pipeline.records import Period
 from pipeline.schemas import TIME, make_schema
 
-#: What the trainings had inferred by the time ``$as_of``.
+#: The nodes and the usage that the trainings had inferred by the time ``$as_of``.
 _INFERRED_AS_OF: Final = """(
     FROM activation_usage WHERE learned <= $as_of
     UNION ALL BY NAME FROM superseded_usage WHERE learned <= $as_of AND superseded > $as_of

@@ -2,8 +2,8 @@
 
 A profile has two *sides*: the slowdown that the workload causes, and the slowdown that it suffers. The *score* of a
 side is the mean over the other workloads. For a function, that includes the functions that it never met, with the
-product of their factors (`interference.functions.pairs.factors`). So it needs enough runs in company, but with no
-particular neighbour. Any other workload needs a measured pair.
+product of their factors (`interference.functions.pairs.factors`). So it needs enough runs next to others, but
+with no particular neighbour. Any other workload needs a measured pair.
 
 References:
     Delimitrou and Kozyrakis, Paragon, ASPLOS (2013) 77.
@@ -214,12 +214,12 @@ def _rises_with(slowdown: Floats, amount: Floats) -> bool:
 def _summarize_sides(
     measured: pd.DataFrame, scores: pd.DataFrame, role: str, functions: pd.Index
 ) -> dict[str, _Side]:
-    found = measured[measured["verdict"] == Verdict.FOUND]
-    resources = {name: _find_main_resource(own_pairs) for name, own_pairs in found.groupby(role)}
+    harmful = measured[measured["verdict"] == Verdict.FOUND]
+    resources = {name: _find_main_resource(own_pairs) for name, own_pairs in harmful.groupby(role)}
     counts = Counter(zip(measured[role], measured["verdict"], strict=True))
     partner = "victim" if role == "aggressor" else "aggressor"
     decided = measured[measured["verdict"].isin([Verdict.FOUND, Verdict.CLEARED])]
-    with_revealing_partner = set(decided[role][decided[partner].isin(found[partner])])
+    with_revealing_partner = set(decided[role][decided[partner].isin(harmful[partner])])
     sides = {}
     n_pairs = Counter(measured[role])
     for name, score, low, high in scores.itertuples():

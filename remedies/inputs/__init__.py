@@ -1,1 +1,1 @@
-"""What a plan needs to know from the windows: the cluster's load, and the memory above requests."""
+"""A plan's inputs from the windows: the cluster's load, and the memory above requests."""

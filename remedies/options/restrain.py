@@ -56,7 +56,7 @@ _SPARE_MEMORY: Final = 0.1
 _LEAK_ROOM: Final = 2.0
 #: The kubelet restarts a container without a growing delay only if it has run for this long.
 _BACKOFF_RESET_S: Final = 600
-#: Where the room for a culprit is unknown, its first limit is this share of what it used.
+#: If the room for a culprit is unknown, its first limit is this share of what it used.
 _HALF: Final = 0.5
 _BANDWIDTH_ANNOTATIONS: Final = ("kubernetes.io/egress-bandwidth", "kubernetes.io/ingress-bandwidth")
 _THREAD_VARIABLES: Final = ("GOMAXPROCS", "OMP_NUM_THREADS", "RAYON_NUM_THREADS", "TOKIO_WORKER_THREADS")

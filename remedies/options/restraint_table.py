@@ -13,7 +13,7 @@ NETWORK: Final = "network"
 
 
 class Restraint(NamedTuple):
-    """How a culprit's owner can limit its use of one resource.
+    """The ways in which a culprit's owner can limit its use of one resource.
 
     Attributes:
         task: What to do, as an infinitive.

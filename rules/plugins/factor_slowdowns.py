@@ -17,7 +17,7 @@ from rules.view.view import View
 
 
 class Traits(NamedTuple):
-    """What the slowdowns of each function depend on, shape (n_functions,).
+    """The factors on which the slowdowns of each function depend, shape (n_functions,).
 
     An unknown value is replaced by a typical one, which an imported class can raise or lower.
     Other workloads have a sensitivity and a pressure of 0.

@@ -313,8 +313,8 @@ def _sum_cpu_work(
 
 def count_assumed(pods: Sequence[AssumedPod], functions: Functions, nodes: Nodes) -> Counter[tuple[int, int]]:
     """Count assumed pods by function and node. Those on unknown nodes are ignored."""
-    known = (pod for pod in pods if pod.node in nodes.index)
-    return Counter((functions.index.get(pod.function, -1), nodes.index[pod.node]) for pod in known)
+    placed = (pod for pod in pods if pod.node in nodes.index)
+    return Counter((functions.index.get(pod.function, -1), nodes.index[pod.node]) for pod in placed)
 
 
 def current_co_runner_sets(running: RunningPods, functions: Functions, latency: LatencyTables, n_nodes: int) -> Ints:

@@ -167,7 +167,7 @@ class _Likelihood:
 
 
 class _RareNeighbours:
-    """What each victim's common column for its rare co-runners says about its sensitivity.
+    """The evidence on each victim's sensitivity in its common column for rare co-runners.
 
     Attributes:
         overlaps: The effective overlaps behind each usable estimate, shape (F,).
@@ -197,7 +197,7 @@ def fit_factors(fits: Sequence[SparseFit], options: EstimatorOptions) -> Factors
 
     A function's effect on itself and an implausible speed-up say nothing about other pairs, and are left out. A
     factor is known from `EstimatorOptions.min_overlaps` effective overlaps on, with any neighbours whose effects can
-    be told apart.
+    be separated.
     """
     n = len(fits)
     rare = _RareNeighbours(fits)
@@ -207,7 +207,7 @@ def fit_factors(fits: Sequence[SparseFit], options: EstimatorOptions) -> Factors
     slowdown, se, overlaps = (_by_column(fits, name) for name in ("slowdown", "se", "effective_overlaps"))
     is_left_out = (victim == aggressor) | is_implausible_speedup(np.log1p(slowdown), se / (1.0 + slowdown))
     overlaps = overlaps * (np.isfinite(slowdown) & ~is_left_out)
-    # How far each factor is from being known, between 0 and 1.
+    # The share of the required overlaps that each factor has.
     as_victim = np.minimum((np.bincount(victim, overlaps, n) + rare.overlaps) / options.min_overlaps, 1.0)
     as_aggressor = np.minimum(np.bincount(aggressor, overlaps, n) / options.min_overlaps, 1.0)
 

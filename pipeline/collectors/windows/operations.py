@@ -178,12 +178,12 @@ class MixAdjuster:
         return False
 
     def _adjust_workload(self, workload: TimedWorkload, mix: RequestMix, *, learns: bool) -> RequestMix:
-        known = [name for name in mix.operations if name != OTHERS]
-        names = self._choose_operations(workload, mix) if learns else known
+        fitted = [name for name in mix.operations if name != OTHERS]
+        names = self._choose_operations(workload, mix) if learns else fitted
         if len(names) < 2:
             return mix
-        by_target = self._read_operations(workload, dict.fromkeys([*known, *names]))
-        if not set(names) <= set(known):
+        by_target = self._read_operations(workload, dict.fromkeys([*fitted, *names]))
+        if not set(names) <= set(fitted):
             mix = self._fit(workload, mix, [_keep(each, names) for each in by_target])
         if not mix.operations:
             return mix
@@ -295,8 +295,8 @@ def _sum_series(
 
 def _keep(operations: Mapping[str, Requests], names: Sequence[str] | Mapping[str, Operation]) -> dict[str, Requests]:
     """Add all operations without one of the names to `OTHERS`."""
-    kept = {name: each for name, each in operations.items() if name in names and name != OTHERS}
-    return kept | {OTHERS: add_requests(each for name, each in operations.items() if name not in kept)}
+    named = {name: each for name, each in operations.items() if name in names and name != OTHERS}
+    return named | {OTHERS: add_requests(each for name, each in operations.items() if name not in named)}
 
 
 def _pool(by_target: Sequence[Mapping[str, Requests]]) -> dict[str, Requests]:
@@ -304,7 +304,7 @@ def _pool(by_target: Sequence[Mapping[str, Requests]]) -> dict[str, Requests]:
 
 
 def _replace_latency(columns: dict[str, Floats], adjusted_s: Floats) -> None:
-    """Keep the measured latency beside the adjusted one. The share of slow requests depends on the mix too."""
+    """Keep the measured latency with the adjusted one. The share of slow requests depends on the mix too."""
     measured_s = columns["latency_sum_s"]
     is_adjusted = (columns["requests"] > 0) & ~np.isclose(adjusted_s, measured_s, rtol=0.01, atol=0)
     columns["unadjusted_latency_sum_s"] = np.where(is_adjusted, measured_s, np.nan)

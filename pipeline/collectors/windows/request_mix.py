@@ -213,6 +213,6 @@ def adjust_latency(mix: RequestMix, operations: Mapping[str, Requests]) -> Float
         all_in_flight = np.nan_to_num(factor, nan=1.0) * in_flight + sum(each.in_flight for each in polls.values())
         mean_s = all_in_flight / (rate + sum(each.rate for each in polls.values()))
     adjusted_s = mean_s * measured.number
-    known = add_requests(operations[name] for name in (*compared, *polls)).number
+    n_covered = add_requests(operations[name] for name in (*compared, *polls)).number
     is_close = (adjusted_s <= _TOLERANCE * measured.total_s) & (measured.total_s <= _TOLERANCE * adjusted_s)
-    return np.where(is_close | (known <= _MIN_KNOWN_SHARE * measured.number), measured.total_s, adjusted_s)
+    return np.where(is_close | (n_covered <= _MIN_KNOWN_SHARE * measured.number), measured.total_s, adjusted_s)
