@@ -21,6 +21,9 @@ from featurestore.store.database import execute_counting
 from featurestore.store.queries import query_arrow
 from pipeline.errors import BadInput
 
+#: Key of the window estimator's entries in a model's metrics.
+WINDOWS_METRIC = "windows"
+
 #: Store table for each model table of the snapshot.
 SNAPSHOT_TABLES: Mapping[str, str] = {
     "pairs": "pairs",
@@ -182,7 +185,7 @@ def get_active_model(con: DuckDBPyConnection, cluster: str) -> Model | None:
 def needs_early_fit(con: DuckDBPyConnection, cluster: str) -> bool:
     """Return whether a service has become slow since the last fit of the windows, for no known reason."""
     model = get_newest_model(con, cluster)
-    until = model.metrics.get("windows", {}).get("until") if model else None
+    until = model.metrics.get(WINDOWS_METRIC, {}).get("until") if model else None
     return until is not None and loss_queries.has_unexplained_delay(con, cluster, from_micros(until))
 
 

@@ -12,7 +12,6 @@ import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import astuple, dataclass
-from functools import cache
 from pathlib import Path
 from typing import Any, Final, Literal, TypeVar
 
@@ -29,6 +28,7 @@ from featurestore.store.database import Store
 from pipeline.errors import BadInput, CorruptFileError
 from pipeline.file_io import atomic_write
 from pipeline.records import Period
+from pipeline.version import digest_packages
 
 Summary = TypeVar("Summary")
 #: The data that a slice was fitted on.
@@ -70,14 +70,9 @@ class Slice:
     source: Source = "activations"
 
 
-@cache
-def digest_code(packages: tuple[str, ...] = _ESTIMATOR_PACKAGES) -> str:
-    """Return a digest of the source code of some packages."""
-    digest = hashlib.blake2b(digest_size=16)
-    for package in packages:
-        for path in sorted((Path(__file__).parents[2] / package).rglob("*.py")):
-            digest.update(path.read_bytes())
-    return digest.hexdigest()
+def digest_code() -> str:
+    """Return a digest of the source code that a fit depends on."""
+    return digest_packages(_ESTIMATOR_PACKAGES)
 
 
 def list_slices(con: DuckDBPyConnection, cluster: str, source: Source = "activations") -> list[Slice]:

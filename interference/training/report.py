@@ -8,10 +8,8 @@ from typing import Any
 from featurestore.records.interference_classes import describe_classifier
 from featurestore.records.verdicts import PairStatus
 from featurestore.schemas import WINDOW_EXPLANATIONS, describe_usable_share
-from interference.registry.models import Model
+from interference.registry.models import WINDOWS_METRIC, Model
 from interference.training.acceptance import HeldBack
-from interference.training.engines.base import TrainingResult
-from interference.training.window_training import WINDOWS_METRIC
 from pipeline.formats import format_minute
 
 #: The usable share of the activations is mentioned if it is lower than this.
@@ -83,16 +81,23 @@ class TrainingReport:
 
 
 def build_report(
-    result: TrainingResult, model: Model, held_back: HeldBack, snapshot_version: str, duration: timedelta
+    metrics: Mapping[str, Any],
+    model: Model,
+    held_back: HeldBack,
+    snapshot_version: str,
+    duration: timedelta,
+    *,
+    changed: bool,
+    is_behind: bool = False,
 ) -> TrainingReport:
     """Summarize a training run for the user. `model` is the new model, or the previous one if nothing changed."""
-    windows = result.metrics.get(WINDOWS_METRIC, {})
-    problems = [_describe_data_problem(result)] if result.metrics["activations"] or not windows else []
-    if result.is_behind:  # The data that was not fitted yet may have none of these problems.
+    windows = metrics.get(WINDOWS_METRIC, {})
+    problems = [_describe_data_problem(metrics)] if metrics["activations"] or not windows else []
+    if is_behind:  # The data that was not fitted yet may have none of these problems.
         problems = []
-    problems.append(": ".join(filter(None, describe_usable_share(result.metrics["attribution"], _REPORTED_BELOW))))
-    problems += _describe_window_problems(windows, result.metrics["pairs"])
-    if unused := result.metrics.get("unused_classes"):
+    problems.append(": ".join(filter(None, describe_usable_share(metrics["attribution"], _REPORTED_BELOW))))
+    problems += _describe_window_problems(windows, metrics["pairs"])
+    if unused := metrics.get("unused_classes"):
         problems.append(
             f"an imported class applies once its function has run: {len(unused):,} have not, such as {unused[0]}"
         )
@@ -102,35 +107,38 @@ def build_report(
         snapshot=snapshot_version,
         period_start=model.period_start or model.created,
         period_end=model.period_end or model.created,
-        activations=result.metrics["activations"],
-        training_rows=result.metrics["training_rows"],
-        functions=result.metrics["functions"],
-        pairs=result.metrics["pairs"],
-        attribution=result.metrics["attribution"],
+        activations=metrics["activations"],
+        training_rows=metrics["training_rows"],
+        functions=metrics["functions"],
+        pairs=metrics["pairs"],
+        attribution=metrics["attribution"],
         message=_join(
-            _describe_progress(result, model), *result.metrics.get("damage", ()), *problems, held_back.message
+            _describe_progress(metrics, model, changed=changed, is_behind=is_behind),
+            *metrics.get("damage", ()),
+            *problems,
+            held_back.message,
         ),
         seconds=duration.total_seconds(),
         held_back=held_back.reason,
-        changed=result.changed,
+        changed=changed,
         windows=windows.get("rows", 0),
         workloads=windows.get("workloads", 0),
         assessed=windows.get("assessed", 0),
-        classifier=_describe_classifier(result),
-        behind=result.is_behind,
+        classifier=_describe_classifier(metrics),
+        behind=is_behind,
     )
 
 
-def _describe_progress(result: TrainingResult, model: Model) -> str:
+def _describe_progress(metrics: Mapping[str, Any], model: Model, *, changed: bool, is_behind: bool) -> str:
     """Say why the run fitted nothing, or not everything."""
-    if result.is_behind:
+    if is_behind:
         return OUT_OF_TIME_MESSAGE
-    if postponed := result.metrics.get("postponed"):
+    if postponed := metrics.get("postponed"):
         return (
             f"{postponed:,} new activations are fitted when their slice has grown by a tenth, or within an hour;"
             " colocate learn --full fits them now"
         )
-    if not result.changed:
+    if not changed:
         learned = format_minute(model.created.astimezone(UTC))
         return f"nothing new since model {model.number} was learned, {learned} UTC"
     return ""
@@ -156,13 +164,12 @@ def _describe_window_problems(windows: Mapping[str, Any], pairs: Mapping[str, in
         yield f"no workload could be checked, usually because {reason}; colocate workloads has details"
 
 
-def _describe_data_problem(result: TrainingResult) -> str:
+def _describe_data_problem(metrics: Mapping[str, Any]) -> str:
     """Describe the most important limitation of the training data, or return "" if there is none."""
-    metrics = result.metrics
     if not metrics["activations"]:
         return "no activations or windows to learn from; collect or import some first"
     if not metrics["training_rows"]:
-        if describe_usable_share(result.metrics["attribution"])[0]:
+        if describe_usable_share(metrics["attribution"])[0]:
             return ""  # The usable share is reported separately.
         return "no successful activation could be placed on a node, so interference cannot be estimated"
     if metrics["functions"] < 2:
@@ -183,9 +190,9 @@ def _describe_data_problem(result: TrainingResult) -> str:
     return ""
 
 
-def _describe_classifier(result: TrainingResult) -> str:
-    if accuracy := describe_classifier(result.metrics.get("classifier", {})):
+def _describe_classifier(metrics: Mapping[str, Any]) -> str:
+    if accuracy := describe_classifier(metrics.get("classifier", {})):
         return accuracy
-    if result.metrics.get("training_rows"):
+    if metrics.get("training_rows"):
         return "Classifier: too few functions of each class have been measured, so it predicts no class yet."
     return ""

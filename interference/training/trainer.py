@@ -20,7 +20,7 @@ from featurestore.store.database import Store
 from interference.profiles.interference_profiles import build_interference_profiles
 from interference.registry import models
 from interference.registry.checkpoints import Checkpoints
-from interference.registry.models import Model
+from interference.registry.models import WINDOWS_METRIC, Model
 from interference.registry.snapshot_builder import publish_snapshot
 from interference.training import window_training
 from interference.training.acceptance import EMPTY, HeldBack, check_new_model, check_newest_model
@@ -30,7 +30,6 @@ from interference.training.engines.slice_pooling import Declarations, build_mode
 from interference.training.function_training import add_previous_tables, train_functions
 from interference.training.loss_update import update_loss
 from interference.training.report import OUT_OF_TIME_MESSAGE, TrainingReport, build_report
-from interference.training.window_training import WINDOWS_METRIC
 from pipeline.records import Period
 
 #: The checkpoint that names the last model whose findings were published.
@@ -141,7 +140,15 @@ class Trainer:
             checkpoints.save(_ASSESSED, current_model.model)
         else:
             snapshot = publish_snapshot(self.store, self.config.snapshot_path, finished)
-        return build_report(result, current_model, held_back, snapshot.version, duration)
+        return build_report(
+            result.metrics,
+            current_model,
+            held_back,
+            snapshot.version,
+            duration,
+            changed=result.changed,
+            is_behind=result.is_behind,
+        )
 
     def _validate(self, result: TrainingResult) -> HeldBack:
         if not result.changed:

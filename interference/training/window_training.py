@@ -26,7 +26,7 @@ from featurestore.store.database import Store
 from interference.profiles.function_profiles import AMOUNTS
 from interference.profiles.workload_profiles import build_workload_profiles
 from interference.registry import models
-from interference.registry.models import Model
+from interference.registry.models import WINDOWS_METRIC, Model
 from interference.registry.slices import compute_fingerprint, digest_code, list_slices, write_lock
 from interference.training import window_slices
 from interference.training.config import TrainingConfig
@@ -36,9 +36,6 @@ from interference.training.engines.slice_pooling import count_statuses
 from interference.verdict_rules import check_incidents
 from interference.windows.analysis import pool_slices
 from pipeline.records import Period
-
-#: Key of the window estimator's entries in a model's metrics.
-WINDOWS_METRIC = "windows"
 
 #: The tables besides ``pairs`` that a fit on windows produces.
 _TABLES = ("window_pairs", "workload_assessments", "node_causes", "workload_profiles")

@@ -9,7 +9,6 @@ This module imports the trainer and the diagnosis only if they are needed. They 
 """
 
 import hashlib
-import json
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -26,7 +25,6 @@ from interference.registry import models
 from interference.registry.models import Model
 from interference.registry.snapshot_builder import publish_snapshot
 from interference.training.acceptance import HeldBack
-from interference.training.engines.base import TrainingResult
 from interference.training.report import TrainingReport, build_report
 from jobs.config import Settings
 from pipeline.records import Period
@@ -105,8 +103,8 @@ def _describe_model(
     store: Store, model: Model, snapshot: str, duration: timedelta, *, changed: bool
 ) -> TrainingReport:
     """Return the report of a training that ended with this active model, and left nothing for later."""
-    result = TrainingResult({}, {**model.metrics, "damage": [], "postponed": 0}, changed)
-    return add_pod_notes(store, build_report(result, model, HeldBack(), snapshot, duration))
+    metrics = {**model.metrics, "damage": [], "postponed": 0}
+    return add_pod_notes(store, build_report(metrics, model, HeldBack(), snapshot, duration, changed=changed))
 
 
 def _save_fingerprint(
@@ -120,6 +118,5 @@ def _save_fingerprint(
         return
     duration = timedelta(seconds=report.seconds)
     if model.active and _describe_model(store, model, report.snapshot, duration, changed=report.changed) == report:
-        statement = "UPDATE models SET metrics = ? WHERE cluster = ? AND model = ?"
-        metrics = json.dumps({**model.metrics, _METRIC: _fingerprint(settings, after)}, sort_keys=True)
-        store.write(lambda con: con.execute(statement, [metrics, model.cluster, model.model]))
+        marked = replace(model, metrics={**model.metrics, _METRIC: _fingerprint(settings, after)})
+        store.write(lambda con: models.update_model(con, marked, {}))

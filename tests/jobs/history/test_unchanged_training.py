@@ -152,10 +152,10 @@ def test_a_failed_assessment_is_repeated(settings, monkeypatch):
     assert not is_skipped(settings)
 
 
-def test_a_skipped_training_loads_no_compiler_and_no_diagnosis(settings):
+def test_a_skipped_training_loads_no_estimator(settings):
     program = (
         "import sys\nfrom colocation_advisor.cli import main\nassert main(['learn']) == 0\n"
-        "print(sorted({'numba', 'diagnosis', 'remedies'} & set(sys.modules)))\n"
+        "print(sorted({'scipy', 'numba', 'diagnosis', 'remedies'} & set(sys.modules)))\n"
     )
     directory = settings.store.path.parent
     (directory / "colocate.toml").write_text('[store]\nretention = "36500d"\n', encoding="utf-8")
