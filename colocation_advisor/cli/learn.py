@@ -1,5 +1,6 @@
 """The ``learn``, ``import``, ``store purge`` and ``doctor`` commands."""
 
+import gc
 import time
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
@@ -136,6 +137,7 @@ def learn(
         _select_model(settings, store, cluster or available, use, output)
         return
     limit_heap_growth()
+    gc.set_threshold(1_000_000)  # A training imports much and leaves few cycles, and nobody waits for a pause.
     outcomes = []
     has_failed = False
     names = cluster or available
