@@ -57,9 +57,10 @@ def run_training(
         if step := session.read(lambda con: imported_pods.read_usage_step(con, cluster)):
             config = replace(config, usage_step=step)
         publish = partial(assess_and_publish, settings, session, cluster, now)
+        has_api = any(entry.name == cluster and entry.kubernetes for entry in settings.clusters)
         engine = engine or choose_engine(settings.learn.spark_master)
         try:
-            trainer = Trainer(session, config, cluster, now, engine, progress, publish)
+            trainer = Trainer(session, config, cluster, now, engine, progress, publish, reads_manifests=has_api)
             report = trainer.train(full=full, deadline=deadline)
         except PermanentError as error:
             at = now()

@@ -3,6 +3,7 @@
 import datetime as dt
 import time
 from dataclasses import dataclass, field
+from unittest.mock import Mock
 
 import numpy as np
 import pyarrow as pa
@@ -17,7 +18,7 @@ from interference.training import function_training
 from interference.training.engines import cluster_traits, slice_fit
 from interference.training.engines.local import LocalEngine
 from jobs.config import LearnSettings, Settings, StoreSettings
-from jobs.history import housekeeping, importing, learn
+from jobs.history import findings_update, housekeeping, importing, learn
 from tests.support.history import BEGIN, BEGIN_US, build_activations, ingest_rows
 
 pytestmark = pytest.mark.slow
@@ -221,6 +222,7 @@ def between(rows, first_hour, last_hour):
 def test_a_small_addition_waits_for_an_hour_but_refreshes_the_concurrency(installation):
     rows = simulate([0])
     before = installation.learn(20 / 24, between(rows, 0, 20))
+    model = installation.report.model
     added = between(rows, 20, 20.5)
     added = added.set_column(added.schema.get_field_index("node"), "node", pa.array(["new"] * len(added)))
     assert installation.learn(20.5 / 24, added.cast(rows.schema)) == before
@@ -228,9 +230,22 @@ def test_a_small_addition_waits_for_an_hour_but_refreshes_the_concurrency(instal
     assert not installation.fitted and f"{len(added)} new activations" in installation.report.message
     assert snapshot.created == BEGIN + 20.5 / 24 * DAY
     assert "new" in snapshot["concurrency"]["node"].to_pylist()
+    assert snapshot.models == {"c1": model} and not installation.report.changed
 
     installation.learn(21.1 / 24)
     assert installation.fitted == [0] and installation.report.activations == len(between(rows, 0, 20.5))
+
+
+def test_a_postponed_fit_is_assessed_only_if_the_last_assessment_was_interrupted(installation, monkeypatch):
+    rows = simulate([0])
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(findings_update, "assess", Mock(side_effect=KeyboardInterrupt))
+        installation.learn(20 / 24, between(rows, 0, 20))
+    assessments = record_calls(monkeypatch, findings_update, "assess")
+    for hour in (20.25, 20.5):
+        installation.learn(hour / 24, between(rows, hour - 0.25, hour))
+        assert not installation.fitted and len(assessments) == 1
+        assert len(load_snapshot(installation.settings.store.snapshot)["plans"]) == 1
 
 
 @pytest.mark.parametrize(("first_hours", "limit"), [(4, 1_000_000), (20, 900_000)])
