@@ -85,7 +85,7 @@ def scan(url: str | None = None, **options: Unpack[ScanOptions]) -> Result:
     """
     logs.configure_for_library()
     values = {name: _convert_option(name, value) for name, value in options.items() if value is not None}
-    converted = scan_options.ScanOptions(url=url, **values)
+    converted = scan_options.ScanSettings(url=url, **values)
     return Result(answer_from_kept_scan(converted) or run_scan(converted))
 
 

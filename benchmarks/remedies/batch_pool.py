@@ -24,7 +24,7 @@ from benchmarks.placement.cluster import require_disposable_cluster
 from benchmarks.remedies import real_nodes
 from benchmarks.reporting import Figure
 from colocation_advisor.scanner.connection import read_cluster
-from colocation_advisor.scanner.options import ScanOptions
+from colocation_advisor.scanner.options import ScanSettings
 from featurestore.records.findings import Findings
 from remedies.model.cluster import Cluster
 from remedies.options import batch_pool
@@ -124,7 +124,7 @@ def _form_pool(node: str) -> None:
     kubectl("drain", node, f"--pod-selector=app in ({','.join(real_nodes.PATHS)})", "--timeout=120s")
     _wait_for_rollouts()
     kubectl("uncordon", node)
-    view = read_cluster(ScanOptions(kubeconfig=Path(os.environ["KUBECONFIG"])), datetime.now(UTC))
+    view = read_cluster(ScanSettings(kubeconfig=Path(os.environ["KUBECONFIG"])), datetime.now(UTC))
     state = build_state(Findings(), Cluster.load(view.read_state()))
     draft = batch_pool.move_members(state, [], [f"{_NAMESPACE}/deployment/{name}" for name in _WORKERS])
     script = " &&\n".join(change.command for change in draft.changes)

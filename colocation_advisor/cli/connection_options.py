@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 if TYPE_CHECKING:
-    from colocation_advisor.scanner.options import ScanOptions
+    from colocation_advisor.scanner.options import ScanSettings
 
 
 class Cloud(Enum):
@@ -72,10 +72,10 @@ def _read_connection(
     ignore_warning: Annotated[
         list[str] | None, _series("--ignore-warning", "TEXT", "accept responses with this warning; may be repeated")
     ] = None,
-) -> "ScanOptions":
-    from colocation_advisor.scanner.options import ScanOptions
+) -> "ScanSettings":
+    from colocation_advisor.scanner.options import ScanSettings
 
-    return ScanOptions(
+    return ScanSettings(
         url=prometheus,
         kubeconfig=kubeconfig,
         context=context,

@@ -34,7 +34,7 @@ from pipeline.errors import BadInput, PermanentError
 from pipeline.heap import limit_heap_growth
 
 if TYPE_CHECKING:
-    from colocation_advisor.scanner.options import ScanOptions
+    from colocation_advisor.scanner.options import ScanSettings
     from featurestore.store.database import Store
     from interference.training.report import TrainingReport
     from jobs.config import Settings
@@ -311,7 +311,7 @@ def purge(
 
 
 @with_connection_options
-def doctor(command: typer.Context, connection: "ScanOptions", output: Output = Format.table) -> None:
+def doctor(command: typer.Context, connection: "ScanSettings", output: Output = Format.table) -> None:
     """Check the data sources and suggest fixes.
 
     The command checks connections, permissions, metrics and labels. It says what cannot be seen, and prints the
@@ -324,11 +324,11 @@ def doctor(command: typer.Context, connection: "ScanOptions", output: Output = F
     """
     from colocation_advisor.doctor import check_runner
     from colocation_advisor.doctor.text_output import render_findings
-    from colocation_advisor.scanner.options import ScanOptions
+    from colocation_advisor.scanner.options import ScanSettings
     from jobs.runtime import logs
     from pipeline.collectors.windows.cluster_selection import SeveralClusters
 
-    if connection == ScanOptions():
+    if connection == ScanSettings():
         settings = read_settings(command)
         findings = check_runner.run_checks_or_search(settings, settings.schedule.as_of or utc_now())
     else:

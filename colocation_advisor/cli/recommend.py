@@ -29,7 +29,7 @@ from rules.view.policy_settings import Mode
 
 if TYPE_CHECKING:
     from colocation_advisor.manifest_evaluation import ReleaseTarget
-    from colocation_advisor.scanner.options import ScanOptions
+    from colocation_advisor.scanner.options import ScanSettings
     from colocation_advisor.scanner.result import ScanResult
     from featurestore.records.risks import Outlook
     from jobs.config import Settings
@@ -65,7 +65,7 @@ def register(app: typer.Typer) -> None:
 @with_connection_options
 def recommend(
     command: typer.Context,
-    connection: "ScanOptions",
+    connection: "ScanSettings",
     files: Annotated[
         list[Path],
         typer.Option("--file", "-f", help="YAML or JSON file, directory, or - for standard input; may be repeated"),
@@ -146,13 +146,13 @@ def recommend(
 
 
 def _read_cluster(
-    command: typer.Context, options: "ScanOptions", days: float | None, cluster: str | None
+    command: typer.Context, options: "ScanSettings", days: float | None, cluster: str | None
 ) -> tuple["ReleaseTarget", "Settings | None"]:
     """Use the installation's history if there is one and no option asks for a scan."""
     from colocation_advisor.manifest_evaluation import load_cluster
-    from colocation_advisor.scanner.options import ScanOptions
+    from colocation_advisor.scanner.options import ScanSettings
 
-    if options == ScanOptions() and days is None:
+    if options == ScanSettings() and days is None:
         settings = read_settings(command)
         has_file = isinstance(command.find_root().obj, Path) or "COLOCATE_CONFIG" in os.environ
         if has_file or cluster or settings.clusters or settings.store.snapshot.exists():
@@ -172,7 +172,7 @@ def _read_cluster(
     return scan_cluster(options, utc_now(), _scan), None
 
 
-def _scan(options: "ScanOptions") -> "ScanResult":
+def _scan(options: "ScanSettings") -> "ScanResult":
     from colocation_advisor.scanner.release_cluster import read_recent_scan
 
     if result := read_recent_scan(options, utc_now(), report):

@@ -33,7 +33,7 @@ from colocation_advisor.cli.findings_output import (
 from pipeline.times import parse_bounds
 
 if TYPE_CHECKING:
-    from colocation_advisor.scanner.options import ScanOptions
+    from colocation_advisor.scanner.options import ScanSettings
     from colocation_advisor.scanner.result import ScanResult
     from featurestore.records.findings import Findings
 
@@ -50,7 +50,7 @@ def register(app: typer.Typer) -> None:
 @with_connection_options
 def scan(
     command: typer.Context,
-    connection: "ScanOptions",
+    connection: "ScanSettings",
     days: Annotated[
         float,
         typer.Option("--days", help="length of the period; fractions are allowed", rich_help_panel=SCOPE_HEADING),
@@ -172,7 +172,7 @@ def scan(
     raise typer.Exit(exit_code)
 
 
-def _run_scan(options: "ScanOptions") -> "ScanResult":
+def _run_scan(options: "ScanSettings") -> "ScanResult":
     from colocation_advisor.report.incidents import preview_incidents
     from colocation_advisor.scanner.analysis import run_scan
 

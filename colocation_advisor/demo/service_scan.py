@@ -18,7 +18,7 @@ import msgspec
 from colocation_advisor.demo.fake_servers import JsonHandler, list_handler, serve_json, write_kubeconfig
 from colocation_advisor.manifest_evaluation import recommend_release
 from colocation_advisor.scanner.analysis import run_scan
-from colocation_advisor.scanner.options import ScanOptions
+from colocation_advisor.scanner.options import ScanSettings
 from colocation_advisor.scanner.release_cluster import scan_cluster
 from colocation_advisor.scanner.result import ScanResult
 from diagnosis.problems.measured_range import choose_reference
@@ -111,7 +111,7 @@ def scan_recording(recording: ServiceRecording, prometheus: JsonHandler | None =
 
 
 @contextmanager
-def serve_recording(recording: ServiceRecording, prometheus: JsonHandler | None = None) -> Iterator[ScanOptions]:
+def serve_recording(recording: ServiceRecording, prometheus: JsonHandler | None = None) -> Iterator[ScanSettings]:
     """Start the servers for `scan_recording`, and yield the options that scan them."""
     lists = {
         path: (kind, [item for item in recording.objects if item["kind"] == kind])
@@ -122,7 +122,7 @@ def serve_recording(recording: ServiceRecording, prometheus: JsonHandler | None 
         serve_json(list_handler(lists, threading.Event())) as kubernetes_url,
         serve_json(prometheus or _replay_handler(recording.read_responses())) as prometheus_url,
     ):
-        yield ScanOptions(
+        yield ScanSettings(
             url=prometheus_url,
             kubeconfig=write_kubeconfig(Path(directory), kubernetes_url),
             days=(recording.until - recording.since) / timedelta(days=1),

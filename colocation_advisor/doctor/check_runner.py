@@ -25,7 +25,7 @@ from colocation_advisor.doctor.check_result import CheckResult, Verdict
 from colocation_advisor.doctor.endpoint_checks import T, call_with_timeout
 from colocation_advisor.report.source_advice import suggest_fix
 from colocation_advisor.scanner.connection import Connection, connect_prometheus, read_cluster
-from colocation_advisor.scanner.options import ScanOptions, validate_options
+from colocation_advisor.scanner.options import ScanSettings, validate_options
 from featurestore.store import collected_windows, queries
 from jobs.config import ClusterSettings, PrometheusSettings, Settings, client_factories
 from jobs.history.window_collection import build_query_options, read_current_objects
@@ -69,13 +69,13 @@ def run_checks_or_search(settings: Settings, now: datetime) -> list[CheckResult]
     if not any(finding.check == "clusters" and finding.verdict == "failed" for finding in findings):
         return findings
     try:
-        return check_scan(ScanOptions(), now)
+        return check_scan(ScanSettings(), now)
     except BadInput as error:
         fix = "run colocate doctor with the options of your scan, such as --prometheus URL"
         return [CheckResult("", "prometheus", "search", "warning", str(error), fix), *findings]
 
 
-def check_scan(options: ScanOptions, now: datetime) -> list[CheckResult]:
+def check_scan(options: ScanSettings, now: datetime) -> list[CheckResult]:
     """Check the server that a scan with the same options would read.
 
     Raises:

@@ -18,7 +18,7 @@ from colocation_advisor.scanner.coverage import add_coverage
 from colocation_advisor.scanner.helm import load_charts
 from colocation_advisor.scanner.history import ScanHistory, open_history
 from colocation_advisor.scanner.kept_scan import KeptScan, ScanRecord, build_scan_snapshot, keep_scan
-from colocation_advisor.scanner.options import ScanOptions
+from colocation_advisor.scanner.options import ScanSettings
 from colocation_advisor.scanner.question import answer_question, find_workload, resolve_days
 from colocation_advisor.scanner.result import ScanResult
 from diagnosis.causes.rollouts import find_slow_revisions
@@ -60,7 +60,7 @@ StartTask = Callable[[str, str], Progress]
 
 
 def run_scan(
-    options: ScanOptions,
+    options: ScanSettings,
     start_task: StartTask = lambda name, unit: lambda done, total: None,
     announce: Callable[[str], None] = lambda message: None,
     show_incidents: Callable[[Sequence[Incident]], None] = lambda incidents: None,
@@ -121,7 +121,7 @@ def _prepare_keeping(history: ScanHistory, result: ScanResult) -> KeptScan:
 
 
 def _preview(
-    options: ScanOptions, start_task: StartTask, show: Callable[[Findings], None], history: ScanHistory
+    options: ScanSettings, start_task: StartTask, show: Callable[[Findings], None], history: ScanHistory
 ) -> None:
     def start_preview_task(name: str, unit: str) -> Progress:
         return start_task(f"{name} the newest data", unit)
@@ -132,7 +132,7 @@ def _preview(
 
 def _analyze(
     history: ScanHistory,
-    options: ScanOptions,
+    options: ScanSettings,
     start_task: StartTask,
     show_incidents: Callable[[Sequence[Incident]], None],
     baseline: Findings | None,

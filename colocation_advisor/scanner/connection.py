@@ -6,7 +6,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from colocation_advisor.scanner.discovery import discover_prometheus
-from colocation_advisor.scanner.options import ScanOptions, parse_headers
+from colocation_advisor.scanner.options import ScanSettings, parse_headers
 from pipeline.clients.kubeconfig import resolve_context
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.prometheus import PrometheusClient
@@ -66,7 +66,7 @@ class Connection(NamedTuple):
     notes: list[str]
 
 
-def connect_prometheus(options: ScanOptions, queries: QueryOptions, at: datetime) -> Connection:
+def connect_prometheus(options: ScanSettings, queries: QueryOptions, at: datetime) -> Connection:
     """Connect to the URL in the options, or else find the server that has data at a time. Raises `BadInput`."""
     headers = parse_headers(options)
     if options.url is None:
@@ -79,7 +79,7 @@ def connect_prometheus(options: ScanOptions, queries: QueryOptions, at: datetime
     return Connection(client, source, replace(queries, monitoring_namespaces=trusted), notes)
 
 
-def connect_to_url(url: str, options: ScanOptions, headers: dict[str, str]) -> PrometheusClient:
+def connect_to_url(url: str, options: ScanSettings, headers: dict[str, str]) -> PrometheusClient:
     """Create a client for the Prometheus at `url`, with the login that the options name."""
     certificate = None
     if options.cert_file:
@@ -99,7 +99,7 @@ def connect_to_url(url: str, options: ScanOptions, headers: dict[str, str]) -> P
 
 
 def _connect_through_cluster(
-    options: ScanOptions, headers: dict[str, str], at: datetime
+    options: ScanSettings, headers: dict[str, str], at: datetime
 ) -> tuple[PrometheusClient, str, list[str]]:
     """Find Prometheus through the Kubernetes API. Return a client, the name of the Service, and notes."""
     try:
@@ -111,13 +111,13 @@ def _connect_through_cluster(
     return discover_prometheus(kubernetes, headers, at, trusted, options.ca_file, options.ignore_warnings)
 
 
-def _connect_kubernetes(options: ScanOptions) -> KubernetesClient:
+def _connect_kubernetes(options: ScanSettings) -> KubernetesClient:
     return KubernetesClient(
         kubeconfig=options.kubeconfig, context=options.context, timeout=_KUBERNETES_TIMEOUT, attempts=2
     )
 
 
-def read_cluster(options: ScanOptions, now: datetime) -> ClusterView:
+def read_cluster(options: ScanSettings, now: datetime) -> ClusterView:
     """Read owners, pods, Services and nodes. Only a kubeconfig or context that the user named has to work."""
     try:
         client = _connect_kubernetes(options)

@@ -15,7 +15,7 @@ from colocation_advisor.scanner.cache_directory import CLUSTER, default_cache_di
 from colocation_advisor.scanner.connection import ClusterView, connect_prometheus, read_cluster
 from colocation_advisor.scanner.kept_scan import discard_scan
 from colocation_advisor.scanner.notes import list_notes
-from colocation_advisor.scanner.options import ScanOptions, parse_headers, validate_options
+from colocation_advisor.scanner.options import ScanSettings, parse_headers, validate_options
 from featurestore.records.incidents import Incident
 from featurestore.store import collected_windows
 from featurestore.store.database import Store
@@ -91,7 +91,7 @@ class ScanHistory:
 
 @contextmanager
 def open_history(
-    options: ScanOptions,
+    options: ScanSettings,
     progress: Progress,
     announce: Callable[[str], None] = lambda message: None,
     *,

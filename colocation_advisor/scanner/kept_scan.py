@@ -18,7 +18,7 @@ import pyarrow as pa
 
 from colocation_advisor.scanner.cache_directory import CLUSTER, STORE_FILE, default_cache_directory, lock_cache
 from colocation_advisor.scanner.connection import connect_prometheus
-from colocation_advisor.scanner.options import ScanOptions, parse_headers, validate_options
+from colocation_advisor.scanner.options import ScanSettings, parse_headers, validate_options
 from colocation_advisor.scanner.result import ScanResult
 from diagnosis.problems.published import read_plan
 from featurestore.records.findings import Findings
@@ -95,7 +95,7 @@ def build_scan_snapshot(result: ScanResult) -> Snapshot:
     return replace(snapshot, clusters=(CLUSTER,), tables=tables)
 
 
-def keep_scan(scan: KeptScan, options: ScanOptions) -> None:
+def keep_scan(scan: KeptScan, options: ScanSettings) -> None:
     """Write the result next to its store, unless the options limit or change it. A full disk does not fail a scan."""
     if options.namespaces or options.cached or options.baseline or options.charts:
         return
@@ -114,7 +114,7 @@ def discard_scan(directory: Path) -> None:
 
 
 def use_kept_scan(
-    options: ScanOptions, needed: Period, is_suitable: Callable[[ScanRecord], bool], use: Callable[[KeptScan], T]
+    options: ScanSettings, needed: Period, is_suitable: Callable[[ScanRecord], bool], use: Callable[[KeptScan], T]
 ) -> T | None:
     """Call `use` with the newest intact result that is suitable and has all that Prometheus has of a period.
 
@@ -156,7 +156,7 @@ def _load(record_file: Path) -> KeptScan | None:
     return KeptScan(record, snapshot, store) if windows == record.windows else None
 
 
-def _has_same_series(record: ScanRecord, options: ScanOptions, needed: Period) -> bool:
+def _has_same_series(record: ScanRecord, options: ScanSettings, needed: Period) -> bool:
     """Return whether Prometheus has as many series in a period as the scan saw, up to the scan's end.
 
     It has others if it has older data than the scan read, has received late samples, or is now another server.
@@ -169,7 +169,7 @@ def _has_same_series(record: ScanRecord, options: ScanOptions, needed: Period) -
     return bool(counts) and counts.items() <= record.series_counts.items()
 
 
-def _name_record(options: ScanOptions) -> str:
+def _name_record(options: ScanSettings) -> str:
     """Return a digest of the code, of the login, and of all options that do not only select from a result."""
     settings = replace(options, days=0, since=None, until=None, namespaces=(), workload=None)
     settings = replace(settings, cache_directory=None, cached=False, processes=False)

@@ -17,7 +17,7 @@ MAX_DAYS: Final = 366
 
 
 @dataclass(frozen=True, slots=True)
-class ScanOptions:
+class ScanSettings:
     """The connection, period and filters of a scan.
 
     Attributes:
@@ -81,7 +81,7 @@ class ScanOptions:
     processes: bool = False
 
 
-def validate_options(options: ScanOptions) -> QueryOptions:
+def validate_options(options: ScanSettings) -> QueryOptions:
     """Return the options for the queries. Raises `BadInput`, naming the first option that is invalid."""
     if not 0 < options.days <= MAX_DAYS:
         raise BadInput(f"--days: must be above 0 and at most {MAX_DAYS}")
@@ -123,7 +123,7 @@ def validate_options(options: ScanOptions) -> QueryOptions:
         raise BadInput(f"--latency-metric: {error}") from None
 
 
-def parse_headers(options: ScanOptions) -> dict[str, str]:
+def parse_headers(options: ScanSettings) -> dict[str, str]:
     """Return the headers of requests to Prometheus. Raises `BadInput` if one is malformed."""
     headers = {"X-Scope-OrgID": options.tenant} if options.tenant else {}
     for entry in options.headers:

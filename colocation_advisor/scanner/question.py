@@ -11,7 +11,7 @@ from msgspec import structs
 from colocation_advisor.report.selection import Selection
 from colocation_advisor.scanner.cache_directory import CLUSTER
 from colocation_advisor.scanner.kept_scan import KeptScan, ScanRecord, use_kept_scan
-from colocation_advisor.scanner.options import MAX_DAYS, ScanOptions, validate_options
+from colocation_advisor.scanner.options import MAX_DAYS, ScanSettings, validate_options
 from colocation_advisor.scanner.result import ScanResult
 from diagnosis.findings.node_map import read_node_map
 from diagnosis.findings.plot_queries import MAX_PLOTS, build_plots
@@ -41,7 +41,7 @@ _NO_ACTIVATIONS: Final = (
 )
 
 
-def resolve_days(options: ScanOptions) -> ScanOptions:
+def resolve_days(options: ScanSettings) -> ScanSettings:
     """Derive `days` from `since`, with the time that a question needs for comparison. Raises `BadInput`."""
     if options.since is None:
         return options
@@ -55,7 +55,7 @@ def resolve_days(options: ScanOptions) -> ScanOptions:
     return replace(options, days=min(length / timedelta(days=1), MAX_DAYS))
 
 
-def answer_from_kept_scan(options: ScanOptions) -> ScanResult | None:
+def answer_from_kept_scan(options: ScanSettings) -> ScanResult | None:
     """Answer a question about one workload without an analysis, or return None. Raises like `use_kept_scan`."""
     name = options.workload
     if name is None or options.until is None:  # No earlier scan has the present.
@@ -97,7 +97,7 @@ def find_workload(name: str, store: Store, incidents: Sequence[Incident]) -> str
     raise BadInput(f"--workload: no pod of {name} ran in this period; {advice}")
 
 
-def answer_question(scan: KeptScan, name: str, options: ScanOptions) -> ScanResult:
+def answer_question(scan: KeptScan, name: str, options: ScanSettings) -> ScanResult:
     """Explain a workload in the range of the options. Raises `BadInput` if the name is unknown."""
     record = scan.record
     snapshot = scan.snapshot
@@ -150,7 +150,7 @@ def answer_question(scan: KeptScan, name: str, options: ScanOptions) -> ScanResu
     )
 
 
-def _find_range(options: ScanOptions) -> Period:
+def _find_range(options: ScanSettings) -> Period:
     until = options.until or datetime.now(UTC)
     return Period(options.since or until - timedelta(days=options.days), until)
 

@@ -11,7 +11,7 @@ from colocation_advisor.manifest_evaluation import ReleaseTarget
 from colocation_advisor.scanner.cache_directory import CLUSTER
 from colocation_advisor.scanner.connection import read_cluster
 from colocation_advisor.scanner.kept_scan import KeptScan, ScanRecord, use_kept_scan
-from colocation_advisor.scanner.options import ScanOptions, validate_options
+from colocation_advisor.scanner.options import ScanSettings, validate_options
 from colocation_advisor.scanner.result import ScanResult
 from diagnosis.problems.published import encode_plan
 from featurestore.snapshot import TABLES, empty_snapshot
@@ -27,7 +27,7 @@ from remedies.outlook.cluster import refresh_snapshot
 _MAX_AGE: Final = timedelta(hours=1)
 
 
-def scan_cluster(options: ScanOptions, now: datetime, scan: Callable[[ScanOptions], ScanResult]) -> ReleaseTarget:
+def scan_cluster(options: ScanSettings, now: datetime, scan: Callable[[ScanSettings], ScanResult]) -> ReleaseTarget:
     """Read the cluster's objects, and call `scan` for its usage and its problems. A failed scan is only noted.
 
     Raises:
@@ -51,7 +51,7 @@ def scan_cluster(options: ScanOptions, now: datetime, scan: Callable[[ScanOption
     return ReleaseTarget(CLUSTER, replace(snapshot, tables={**snapshot.tables, **tables}), state)
 
 
-def read_recent_scan(options: ScanOptions, now: datetime, announce: Callable[[str], None]) -> ScanResult | None:
+def read_recent_scan(options: ScanSettings, now: datetime, announce: Callable[[str], None]) -> ScanResult | None:
     """Return the findings and the windows of a recent scan that covers `options.days`, or None if none is kept."""
     needed = Period(now - timedelta(days=options.days), now)
 
@@ -67,7 +67,7 @@ def read_recent_scan(options: ScanOptions, now: datetime, announce: Callable[[st
     return use_kept_scan(options, needed, is_recent, read)
 
 
-def _read_state(options: ScanOptions, now: datetime) -> ClusterState:
+def _read_state(options: ScanSettings, now: datetime) -> ClusterState:
     view = read_cluster(options, now)
     problem = view.problem
     if view.list_objects is not None:

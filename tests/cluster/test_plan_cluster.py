@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from colocation_advisor.scanner.connection import read_cluster
-from colocation_advisor.scanner.options import ScanOptions
+from colocation_advisor.scanner.options import ScanSettings
 from diagnosis.findings.ranking import Evidence, build_findings
 from featurestore.arrow_conversion import to_frame
 from featurestore.records.finding_parts import Action
@@ -189,7 +189,7 @@ def test_plan_is_right(name: str, stage: Stage) -> None:
     sources = stage.sources
 
     def read_state() -> ClusterState:
-        return read_cluster(ScanOptions(kubeconfig=stage.kubeconfig, context=CONTEXT), BEGIN).read_state()
+        return read_cluster(ScanSettings(kubeconfig=stage.kubeconfig, context=CONTEXT), BEGIN).read_state()
 
     windows = simulate_windows(scenario, before)
     analysis = analyze_windows(windows, [])

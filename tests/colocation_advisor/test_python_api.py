@@ -59,7 +59,7 @@ def test_bad_arguments_are_named() -> None:
 
 
 def test_scan_accepts_every_option_of_the_command() -> None:
-    fields = {field.name for field in dataclasses.fields(options.ScanOptions)}
+    fields = {field.name for field in dataclasses.fields(options.ScanSettings)}
     assert set(ScanOptions.__annotations__) == fields - {"url", "processes"}
 
 

@@ -18,7 +18,7 @@ from benchmarks.histories.product import connect
 from colocation_advisor import analyze, scan
 from colocation_advisor.cli.main import create_app
 from colocation_advisor.demo import service_scan
-from colocation_advisor.scanner.options import ScanOptions
+from colocation_advisor.scanner.options import ScanSettings
 from interference.registry.snapshot_file import load_snapshot
 from jobs.config import load_settings
 from jobs.history.incident_search import IncidentSearch, search_windows
@@ -35,7 +35,7 @@ SECRET = "hunter2-in-a-manifest"
 
 
 @pytest.fixture
-def cluster() -> Iterator[ScanOptions]:
+def cluster() -> Iterator[ScanSettings]:
     recording = service_scan.load_service_recording()
     for item in recording.objects:
         pod = item["spec"].get("template", item)
@@ -51,7 +51,7 @@ def colocate(*arguments: object) -> str:
     return result.stdout
 
 
-def train(windows: pd.DataFrame, cluster: ScanOptions, home: Path) -> Path:
+def train(windows: pd.DataFrame, cluster: ScanSettings, home: Path) -> Path:
     """Import windows into a new installation, train it, and return its configuration file."""
     config = home / "colocate.toml"
     config.write_text(
@@ -85,7 +85,7 @@ def incidents_from_windows(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("incidents_from_windows")
-def test_scan_findings_http_and_python_agree(cluster: ScanOptions, tmp_path: Path) -> None:
+def test_scan_findings_http_and_python_agree(cluster: ScanSettings, tmp_path: Path) -> None:
     options = {"days": cluster.days, "until": cluster.until, "kubeconfig": cluster.kubeconfig}
     flags = [f"--{name}={value}".replace(" ", "T") for name, value in options.items()]
     scanned = json.loads(

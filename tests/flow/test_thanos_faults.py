@@ -7,7 +7,7 @@ import pytest
 
 from colocation_advisor.demo.fake_servers import serve_json
 from colocation_advisor.scanner.analysis import run_scan
-from colocation_advisor.scanner.options import ScanOptions
+from colocation_advisor.scanner.options import ScanSettings
 from featurestore.store.database import Store
 from jobs.config import Settings
 from jobs.history import collect
@@ -62,7 +62,7 @@ def server(tmp_path_factory):
 def count_latency_windows(server, state, directory):
     url, states = server
     states.append(state)
-    options = ScanOptions(url=url, days=1 / 12, until=END, match=MATCH, cache_directory=directory)
+    options = ScanSettings(url=url, days=1 / 12, until=END, match=MATCH, cache_directory=directory)
     return len(run_scan(options).windows["requests"].drop_null())
 
 

@@ -13,7 +13,7 @@ from functools import partial
 from typing import NamedTuple
 
 from colocation_advisor.scanner.connection import read_cluster
-from colocation_advisor.scanner.options import ScanOptions
+from colocation_advisor.scanner.options import ScanSettings
 from featurestore.records.finding_parts import Action, Severity
 from featurestore.records.findings import Findings, NoisyNeighbour
 from tests.support.assessments import complete_findings
@@ -119,7 +119,7 @@ class GeneratedCluster:
             "severity": Severity.WARNING,
         }
         findings = Findings(findings=[NoisyNeighbour(rank=1, resource="cpu", **names, **loss)])
-        cluster = read_cluster(ScanOptions(kubeconfig=self._stage.kubeconfig, context=CONTEXT), BEGIN)
+        cluster = read_cluster(ScanSettings(kubeconfig=self._stage.kubeconfig, context=CONTEXT), BEGIN)
         windows = simulate_windows(self._scenario, self._before)
         [action] = complete_findings(findings, windows, cluster.read_state, lambda *_: {}).plan
         return action

@@ -13,7 +13,7 @@ import pytest
 
 from colocation_advisor.scanner import kept_scan
 from colocation_advisor.scanner.analysis import run_scan
-from colocation_advisor.scanner.options import ScanOptions
+from colocation_advisor.scanner.options import ScanSettings
 from colocation_advisor.scanner.question import answer_from_kept_scan
 from colocation_advisor.scanner.release_cluster import read_recent_scan
 from pipeline.errors import BadInput
@@ -27,33 +27,33 @@ MINUTE = timedelta(minutes=1)
 
 
 @pytest.fixture(scope="module")
-def scanned(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScanOptions]:
+def scanned(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScanSettings]:
     home = tmp_path_factory.mktemp("kept")
     write_history(home / "history.txt")
     with start_prometheus(home / "history.txt") as url, pytest.MonkeyPatch.context() as patch:
         patch.setenv("KUBECONFIG", str(home / "kubeconfig"))
-        options = ScanOptions(url, days=1, until=END, cache_directory=home / "cache")
+        options = ScanSettings(url, days=1, until=END, cache_directory=home / "cache")
         run_scan(options)
         yield options
 
 
 @pytest.fixture
-def options(scanned: ScanOptions, tmp_path: Path) -> ScanOptions:
+def options(scanned: ScanSettings, tmp_path: Path) -> ScanSettings:
     """The options of a scan that has run, with a copy of its cache."""
     assert scanned.cache_directory
     shutil.copytree(scanned.cache_directory, tmp_path / "cache")
     return replace(scanned, cache_directory=tmp_path / "cache")
 
 
-def build_question(options: ScanOptions, **changes: Any) -> ScanOptions:
+def build_question(options: ScanSettings, **changes: Any) -> ScanSettings:
     return replace(options, **{"workload": "shop/web", "since": END - 10 * MINUTE, "until": END, **changes})
 
 
-def is_answered(options: ScanOptions, **changes: Any) -> bool:
+def is_answered(options: ScanSettings, **changes: Any) -> bool:
     return answer_from_kept_scan(build_question(options, **changes)) is not None
 
 
-def test_a_question_reads_only_a_range_inside_the_period(options: ScanOptions) -> None:
+def test_a_question_reads_only_a_range_inside_the_period(options: ScanSettings) -> None:
     result = answer_from_kept_scan(build_question(options))
     assert result is not None
     assert result.findings.workload == "shop/deployment/web"
@@ -65,27 +65,27 @@ def test_a_question_reads_only_a_range_inside_the_period(options: ScanOptions) -
         is_answered(options, workload="shop/wep")
 
 
-def test_a_scan_that_left_out_older_data_is_not_used(options: ScanOptions, tmp_path: Path) -> None:
+def test_a_scan_that_left_out_older_data_is_not_used(options: ScanSettings, tmp_path: Path) -> None:
     short = replace(options, since=END - 12 * MINUTE, cache_directory=tmp_path / "short")
     run_scan(short)
     assert not is_answered(short)
     assert read_recent_scan(replace(short, since=None, until=None), END, pytest.fail) is None
 
 
-def test_a_question_keeps_its_result_and_leaves_that_of_the_scan(options: ScanOptions) -> None:
+def test_a_question_keeps_its_result_and_leaves_that_of_the_scan(options: ScanSettings) -> None:
     question = build_question(options, since=START + 5 * MINUTE, until=START + 20 * MINUTE)
     run_scan(question)
     assert is_answered(options)
     assert len(list(Path(options.cache_directory or "").glob("*/*.record"))) == 2
 
 
-def test_a_scan_replaces_the_result(options: ScanOptions) -> None:
+def test_a_scan_replaces_the_result(options: ScanSettings) -> None:
     run_scan(replace(options, until=END - 5 * MINUTE))
     assert not is_answered(options)
     assert is_answered(options, until=END - 5 * MINUTE)
 
 
-def test_a_scan_of_one_namespace_is_not_kept(options: ScanOptions) -> None:
+def test_a_scan_of_one_namespace_is_not_kept(options: ScanSettings) -> None:
     run_scan(replace(options, namespaces=("batch",)))
     assert not is_answered(options)
 
@@ -104,12 +104,12 @@ def test_a_scan_of_one_namespace_is_not_kept(options: ScanOptions) -> None:
     ],
     ids=lambda changes: next(iter(changes)),
 )
-def test_a_scan_with_other_settings_is_not_used(options: ScanOptions, changes: dict[str, Any]) -> None:
+def test_a_scan_with_other_settings_is_not_used(options: ScanSettings, changes: dict[str, Any]) -> None:
     assert not is_answered(options, **changes)
 
 
 def test_a_scan_with_another_login_is_not_used(
-    options: ScanOptions, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    options: ScanSettings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     token = tmp_path / "token"
     kubeconfig = tmp_path / "kubeconfig"
@@ -125,7 +125,7 @@ def test_a_scan_with_another_login_is_not_used(
     assert not is_answered(options)
 
 
-def test_a_scan_by_other_code_is_not_used(options: ScanOptions, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_scan_by_other_code_is_not_used(options: ScanSettings, monkeypatch: pytest.MonkeyPatch) -> None:
     project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())
     assert set(PACKAGES) == set(project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"])
     monkeypatch.setattr(kept_scan, "digest_packages", lambda: "new code")
@@ -134,7 +134,7 @@ def test_a_scan_by_other_code_is_not_used(options: ScanOptions, monkeypatch: pyt
 
 @pytest.mark.parametrize("pattern", ["*.record", "result.snapshot", "history.duckdb"])
 @pytest.mark.parametrize("damage", ["deleted", "truncated", "overwritten"])
-def test_a_damaged_scan_is_not_used(options: ScanOptions, tmp_path: Path, pattern: str, damage: str) -> None:
+def test_a_damaged_scan_is_not_used(options: ScanSettings, tmp_path: Path, pattern: str, damage: str) -> None:
     [path] = (tmp_path / "cache").glob(f"*/{pattern}")
     content = path.read_bytes()
     path.unlink()
@@ -145,7 +145,7 @@ def test_a_damaged_scan_is_not_used(options: ScanOptions, tmp_path: Path, patter
     assert not is_answered(options)
 
 
-def test_concurrent_scans_and_questions_get_their_own_results(options: ScanOptions) -> None:
+def test_concurrent_scans_and_questions_get_their_own_results(options: ScanSettings) -> None:
     question = build_question(options, until=END - 5 * MINUTE)
     alone = answer_from_kept_scan(question)
     assert alone is not None
@@ -161,7 +161,7 @@ def test_concurrent_scans_and_questions_get_their_own_results(options: ScanOptio
         assert answer.findings.breakdown.summary == alone.findings.breakdown.summary
 
 
-def test_a_release_is_checked_against_a_scan_of_the_last_hour(options: ScanOptions) -> None:
+def test_a_release_is_checked_against_a_scan_of_the_last_hour(options: ScanSettings) -> None:
     options = replace(options, until=None)
     notes: list[str] = []
     result = read_recent_scan(options, END + 59 * MINUTE, notes.append)

@@ -26,7 +26,7 @@ from colocation_advisor.report.terminal import render_details
 from colocation_advisor.scanner import history as scan_history
 from colocation_advisor.scanner.analysis import run_scan
 from colocation_advisor.scanner.connection import ClusterView
-from colocation_advisor.scanner.options import ScanOptions
+from colocation_advisor.scanner.options import ScanSettings
 from colocation_advisor.scanner.result import ScanResult
 from featurestore.records.findings import Findings
 from pipeline.collectors.windows.counters import to_datetime
@@ -233,7 +233,7 @@ def options(prometheus: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.fixture
 def scan(options: dict[str, Any]) -> Scan:
-    return lambda case, **changes: run_scan(ScanOptions(**options | {"match": f'case=~"{case}"'} | changes))
+    return lambda case, **changes: run_scan(ScanSettings(**options | {"match": f'case=~"{case}"'} | changes))
 
 
 def _forward(prometheus: str, path: str, query: dict[str, str]) -> Reply:

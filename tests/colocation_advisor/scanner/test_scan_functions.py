@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from colocation_advisor.scanner.analysis import run_scan
-from colocation_advisor.scanner.options import ScanOptions
+from colocation_advisor.scanner.options import ScanSettings
 from pipeline.collectors.windows.survey import CPU
 from pipeline.errors import BadInput
 from tests.support.openmetrics import MetricHistory, linear_counter
@@ -31,7 +31,7 @@ def test_identifies_functions_by_the_names_of_their_pods(tmp_path: Path) -> None
         history.add(CPU, linear_counter(0.1), namespace=namespace, pod=pod, container="user-action", node="n1")
     since, until = (datetime.fromtimestamp(at, UTC) for at in (START, END))
     with start_prometheus(history.write(tmp_path / "history.txt")) as url:
-        options = ScanOptions(url, since=since, until=until, cache_directory=tmp_path / "cache")
+        options = ScanSettings(url, since=since, until=until, cache_directory=tmp_path / "cache")
         workloads = set(run_scan(options).windows["workload"].to_pylist())
         breakdown = run_scan(replace(options, workload="guest/images/Resize")).findings.breakdown
         with pytest.raises(BadInput, match="no pod of guest/lookup"):

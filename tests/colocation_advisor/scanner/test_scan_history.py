@@ -18,7 +18,7 @@ from colocation_advisor.cli import main
 from colocation_advisor.doctor import check_runner
 from colocation_advisor.scanner.cache import Cache
 from colocation_advisor.scanner.history import ScanHistory, open_history
-from colocation_advisor.scanner.options import ScanOptions
+from colocation_advisor.scanner.options import ScanSettings
 from featurestore.store.database import Store
 from jobs import config
 from jobs.history import collect
@@ -94,7 +94,7 @@ class Cluster:
         return [query for query in sent if not query.get("query", "").startswith("count({__name__")]
 
 
-def read_history(options: ScanOptions) -> ScanHistory:
+def read_history(options: ScanSettings) -> ScanHistory:
     with open_history(options, lambda done, total: None) as history:
         return history
 
@@ -124,8 +124,8 @@ def cluster(prometheus: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.fixture
-def options(cluster: Cluster, tmp_path: Path) -> ScanOptions:
-    return ScanOptions(cluster.url, days=LENGTH_S / 86_400, until=END, cache_directory=tmp_path / "cache")
+def options(cluster: Cluster, tmp_path: Path) -> ScanSettings:
+    return ScanSettings(cluster.url, days=LENGTH_S / 86_400, until=END, cache_directory=tmp_path / "cache")
 
 
 def _rows(store: Store, query: str) -> list[tuple[Any, ...]]:
@@ -137,7 +137,7 @@ def _windows(store: Store) -> list[tuple[Any, ...]]:
     return _rows(store, f"SELECT {columns} FROM windows ORDER BY 1, 2")
 
 
-def test_finds_prometheus_and_reads_owners_through_the_api_server(cluster: Cluster, options: ScanOptions) -> None:
+def test_finds_prometheus_and_reads_owners_through_the_api_server(cluster: Cluster, options: ScanSettings) -> None:
     history = read_history(replace(options, url=None))
     assert (history.source, history.since, history.until) == ("monitoring/stack-prometheus", START, END)
     assert {request.headers["authorization"] for request in cluster.requests} == {"Bearer kube-secret"}
@@ -160,7 +160,7 @@ def test_doctor_finds_prometheus_as_a_scan_does(
     assert "colocate scan" in findings["verdict"]["fix"]
 
 
-def test_a_tenants_service_does_not_become_the_data_source(cluster: Cluster, options: ScanOptions) -> None:
+def test_a_tenants_service_does_not_become_the_data_source(cluster: Cluster, options: ScanSettings) -> None:
     services = cluster.objects["services"]
     services.append(_object("aaa", "prometheus", {"ports": [{"port": 9090}]}))
     history = read_history(replace(options, url=None))
@@ -178,7 +178,9 @@ def test_a_tenants_service_does_not_become_the_data_source(cluster: Cluster, opt
         read_history(replace(options, url=None))
 
 
-def test_reaches_openshifts_querier_through_its_route(cluster: Cluster, options: ScanOptions, tmp_path: Path) -> None:
+def test_reaches_openshifts_querier_through_its_route(
+    cluster: Cluster, options: ScanSettings, tmp_path: Path
+) -> None:
     certificate = make_certificate(tmp_path)
     with serve_http(cluster.reply, certificate) as route:
         cluster.objects["services"] = [_object("openshift-monitoring", "thanos-querier", {"ports": [{"port": 9091}]})]
@@ -196,7 +198,7 @@ def test_generated_jobs_get_one_selector(cluster: Cluster) -> None:
     assert selectors[Workload("ci", "Job", "build")] == '{"matchLabels":{"app":"build"}}'
 
 
-def test_says_which_permission_is_missing(cluster: Cluster, options: ScanOptions) -> None:
+def test_says_which_permission_is_missing(cluster: Cluster, options: ScanSettings) -> None:
     cluster.forbidden = {"jobs", "services"}
     assert any("list jobs" in note for note in read_history(options).notes)
     with pytest.raises(BadInput, match="--prometheus URL"):
@@ -204,7 +206,7 @@ def test_says_which_permission_is_missing(cluster: Cluster, options: ScanOptions
 
 
 @pytest.mark.parametrize(("status", "problem"), [(404, "has no pods"), (503, "has no ready pods")])
-def test_says_that_a_service_has_no_pods(cluster: Cluster, options: ScanOptions, status: int, problem: str) -> None:
+def test_says_that_a_service_has_no_pods(cluster: Cluster, options: ScanSettings, status: int, problem: str) -> None:
     del cluster.objects["services"][-1]
     cluster.proxy_status = status
     with pytest.raises(BadInput, match=f"monitoring/broken-prometheus: .*{problem}"):
@@ -213,7 +215,7 @@ def test_says_that_a_service_has_no_pods(cluster: Cluster, options: ScanOptions,
 
 @pytest.mark.parametrize("wrong_guess", [False, True])
 def test_a_kubeconfig_replaces_cached_guesses(
-    cluster: Cluster, options: ScanOptions, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, wrong_guess: bool
+    cluster: Cluster, options: ScanSettings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, wrong_guess: bool
 ) -> None:
     if not wrong_guess:
         cluster.objects["pods"] = []
@@ -229,7 +231,7 @@ def test_a_kubeconfig_replaces_cached_guesses(
     assert _windows(second.store) == _windows(uncached.store)
 
 
-def test_ignores_a_kubeconfig_of_another_cluster(cluster: Cluster, options: ScanOptions) -> None:
+def test_ignores_a_kubeconfig_of_another_cluster(cluster: Cluster, options: ScanSettings) -> None:
     cluster.objects["pods"] = [_object("shop", "stranger", {"nodeName": "elsewhere"})]
     history = read_history(options)
     with pytest.raises(BadInput, match="other pods and nodes"):
@@ -238,7 +240,7 @@ def test_ignores_a_kubeconfig_of_another_cluster(cluster: Cluster, options: Scan
 
 
 def test_a_second_scan_reads_only_what_is_new(
-    cluster: Cluster, options: ScanOptions, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, options: ScanSettings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     window_queries = []
     fill = Cache.fill
@@ -272,7 +274,7 @@ def test_a_second_scan_reads_only_what_is_new(
     assert read_history(options).since == START
 
 
-def test_shorter_scans_leave_the_cached_week_alone(cluster: Cluster, options: ScanOptions) -> None:
+def test_shorter_scans_leave_the_cached_week_alone(cluster: Cluster, options: ScanSettings) -> None:
     week = replace(options, days=7)
     windows = read_history(week).windows
     read_history(replace(options, days=300 / 86_400))
@@ -294,7 +296,7 @@ def test_a_cron_job_does_not_select_the_deployment_that_has_its_labels(cluster: 
 
 
 def test_the_cache_is_private_and_holds_no_credentials(
-    cluster: Cluster, options: ScanOptions, tmp_path: Path
+    cluster: Cluster, options: ScanSettings, tmp_path: Path
 ) -> None:
     (tmp_path / "token").write_text("prometheus-secret\n")
     read_history(replace(options, token_file=tmp_path / "token", tenant="tenant-secret"))
@@ -309,7 +311,7 @@ def test_the_cache_is_private_and_holds_no_credentials(
         assert path.is_dir() or b"-secret" not in path.read_bytes()
 
 
-def test_a_short_history_in_a_long_period_gets_short_windows(options: ScanOptions) -> None:
+def test_a_short_history_in_a_long_period_gets_short_windows(options: ScanSettings) -> None:
     history = read_history(replace(options, days=7, until=END + timedelta(days=2), namespaces=["absent"]))
     assert history.window_s == 15
     assert _rows(history.store, "SELECT count(DISTINCT split_part(pod, '/', 1)) FROM windows") == [(3,)]
@@ -317,13 +319,13 @@ def test_a_short_history_in_a_long_period_gets_short_windows(options: ScanOption
     assert any("namespace absent" in note for note in history.notes)
 
 
-def test_a_period_without_data_is_explained(options: ScanOptions) -> None:
+def test_a_period_without_data_is_explained(options: ScanSettings) -> None:
     history = read_history(replace(options, until=START - timedelta(days=1)))
     assert history.windows == 0
     assert "/metrics/cadvisor" in history.notes[0]
 
 
-def test_mistakes_in_the_users_queries_are_named(options: ScanOptions) -> None:
+def test_mistakes_in_the_users_queries_are_named(options: ScanSettings) -> None:
     notes = read_history(replace(options, latency_metrics=["mail_send_milliseconds", "typo_seconds"])).notes
     assert [note for note in notes if "no histogram" in note and "typo_seconds" in note] == [notes[-1]]
     assert not any("mail_send" in note for note in notes)
@@ -370,7 +372,7 @@ def test_doctor_says_what_can_be_learned(
 
 @pytest.mark.parametrize("name", ["kube-state-metrics", "node-exporter"])
 def test_exporters_in_default_are_ignored_until_they_are_trusted(
-    cluster: Cluster, options: ScanOptions, tmp_path: Path, name: str
+    cluster: Cluster, options: ScanSettings, tmp_path: Path, name: str
 ) -> None:
     history = tmp_path / "history.txt"
     write_history(history)

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from colocation_advisor.scanner.analysis import run_scan
-from colocation_advisor.scanner.options import ScanOptions
+from colocation_advisor.scanner.options import ScanSettings
 from featurestore.records.finding_parts import Action
 from pipeline.collectors.windows.counters import to_datetime
 from tests.support.kube_server import serving
@@ -60,7 +60,7 @@ def test_limit_of_the_sidecar_is_raised(prometheus: str, limit_metric: str, tmp_
         nodes = [build_node(Scenario(), number) for number in range(1, 5)]
         objects = {"/api/v1/nodes": nodes, "/api/v1/pods": pods, "/apis/apps/v1/statefulsets": [controller]}
         with serving(objects) as api:
-            options = ScanOptions(
+            options = ScanSettings(
                 url=prometheus,
                 kubeconfig=api.kubeconfig(tmp_path),
                 match=f'case="{limit_metric}"',

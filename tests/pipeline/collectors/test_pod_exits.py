@@ -9,7 +9,7 @@ import pytest
 
 from colocation_advisor.demo.fake_servers import serve_json, write_kubeconfig
 from colocation_advisor.scanner import history
-from colocation_advisor.scanner.options import ScanOptions
+from colocation_advisor.scanner.options import ScanSettings
 from diagnosis.incidents.history.occurrences import join_crash_loops
 from diagnosis.incidents.procedure import find_incidents
 from featurestore.records.incidents import Incident
@@ -184,7 +184,7 @@ def test_a_scan_says_that_the_api_failed_and_its_cache_keeps_what_the_api_adds(
 
         with serve_json(reply) as url:
             kubeconfig = write_kubeconfig(tmp_path, url)
-            options = ScanOptions(
+            options = ScanSettings(
                 source.url,
                 days=0.02,
                 until=to_datetime(AT + seconds),

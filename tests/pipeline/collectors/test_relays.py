@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 import pytest
 
 from colocation_advisor.scanner.analysis import run_scan
-from colocation_advisor.scanner.options import ScanOptions
+from colocation_advisor.scanner.options import ScanSettings
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors.windows.addresses import AddressBook, parse_upstream
 from pipeline.collectors.windows.collector import CollectedWindows, collect_windows
@@ -255,7 +255,7 @@ def test_gives_no_relay_the_latency_of_others(collected: CollectedWindows) -> No
 @needs_prometheus
 def test_a_scan_names_the_source_of_each_service(url: str, tmp_path: Path) -> None:
     since, until = (datetime.fromtimestamp(at, UTC) for at in (START, END))
-    findings = run_scan(ScanOptions(url, since=since, until=until, cache_directory=tmp_path)).findings
+    findings = run_scan(ScanSettings(url, since=since, until=until, cache_directory=tmp_path)).findings
     metrics = {WorkloadName.parse(name).name: metric for name, metric in findings.latency_metrics.items()}
     expected = {"cart-v2": TRAEFIK, "front": NGINX, "routed": ENVOY, "stock": GRAPH, "ledger": ISTIO, "named": SPANS}
     assert expected.items() <= metrics.items()
