@@ -42,11 +42,11 @@ _COMPONENT_KEYS: Final = frozenset({"image", "resources", "replicas", "replicaCo
 _CPU_TARGET_KEY: Final = re.compile(r"target.*cpu|cpu.*(target|util|percent)|(autoscal|hpa).*cpu|averageutil")
 
 
-class _Loader(yaml.CSafeLoader):
+class _HelmLoader(yaml.CSafeLoader):
     """Reads "=" as a string, as Helm does."""
 
 
-_Loader.add_constructor("tag:yaml.org,2002:value", lambda loader, node: "=")
+_HelmLoader.add_constructor("tag:yaml.org,2002:value", lambda loader, node: "=")
 
 
 def load_charts(charts: Sequence[str], values: Sequence[str]) -> dict[str, "Chart"]:
@@ -173,7 +173,7 @@ class Chart:
         arguments = [name, str(archive or self._path), f"--namespace={namespace or 'default'}", *self._options]
         output = _run_helm("template", *arguments, *self._mode, "--values=-", stdin=dump_yaml(values))
         try:
-            return [item for item in load_documents(output.decode(), _Loader) if isinstance(item, dict)]
+            return [item for item in load_documents(output.decode(), _HelmLoader) if isinstance(item, dict)]
         except (yaml.YAMLError, ValueError):
             return []
 

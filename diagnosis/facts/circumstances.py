@@ -556,7 +556,7 @@ def _median(rows: pd.DataFrame, column: str) -> float:
     return _quantile(read_column(rows, column), 0.5)
 
 
-def _divide(above: Floats, below: Floats) -> float:
+def _divide_sums(above: Floats, below: Floats) -> float:
     """Divide the sums over the rows in which both are positive. Some kernels always report a pressure of zero."""
     is_known = (above > 0) & (below > 0)
     if not is_known.any():
@@ -726,7 +726,7 @@ def _describe_imbalance(rows: pd.DataFrame) -> str:
 
 
 def _measure_latency(rows: pd.DataFrame) -> float:
-    return _divide(read_column(rows, "latency_sum_s"), read_column(rows, "requests"))
+    return _divide_sums(read_column(rows, "latency_sum_s"), read_column(rows, "requests"))
 
 
 def _fit_load_slope(rows: pd.DataFrame) -> float:
@@ -761,11 +761,13 @@ def _is_full(rows: pd.DataFrame) -> bool:
 def _measure_wait(rows: pd.DataFrame) -> float:
     """Return the seconds waited per CPU second, in the windows in which no limit explains them."""
     is_throttled = read_column(rows, "throttled_ratio") > _MAX_THROTTLED
-    return _divide(read_column(rows, "cpu_pressure")[~is_throttled], read_column(rows, "cpu_cores")[~is_throttled])
+    return _divide_sums(
+        read_column(rows, "cpu_pressure")[~is_throttled], read_column(rows, "cpu_cores")[~is_throttled]
+    )
 
 
 def _measure_cpu_time(rows: pd.DataFrame) -> float:
-    return _divide(read_column(rows, "cpu_cores") * read_column(rows, "seconds"), read_column(rows, "requests"))
+    return _divide_sums(read_column(rows, "cpu_cores") * read_column(rows, "seconds"), read_column(rows, "requests"))
 
 
 def _diagnose(finding: NoisyNeighbour, rows: pd.DataFrame, aggressor: pd.DataFrame) -> Contention:

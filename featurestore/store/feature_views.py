@@ -76,7 +76,7 @@ def read_neighbourhood(con: DuckDBPyConnection, cluster: str, span: Period, as_o
     return Neighbourhood(activations, query_arrow(con, query, values), span, as_of)
 
 
-class _Intervals(NamedTuple):
+class _KnownActivations(NamedTuple):
     """The activations that were known, and when each ran.
 
     Attributes:
@@ -92,7 +92,7 @@ class _Intervals(NamedTuple):
     is_measured: Mask
 
 
-def _find_intervals(rows: Neighbourhood) -> _Intervals:
+def _find_intervals(rows: Neighbourhood) -> _KnownActivations:
     records = rows.activations
     if rows.as_of is not None:  # An activation is known from its end.
         end = close_open_ends(records, to_micros(records["start"]), to_micros(records["end"]))
@@ -105,10 +105,10 @@ def _find_intervals(rows: Neighbourhood) -> _Intervals:
     wanted = slice(*np.searchsorted(start, bounds))
     is_measured = np.zeros(len(start), bool)
     is_measured[wanted] = ((node >= 0) & (recorded_end != OPEN_END))[wanted]
-    return _Intervals(records, start, close_open_ends(records, start, recorded_end), node, wanted, is_measured)
+    return _KnownActivations(records, start, close_open_ends(records, start, recorded_end), node, wanted, is_measured)
 
 
-def _measure_overlaps(intervals: _Intervals, group: Ids, n_groups: int) -> tuple[Exposure, Ints]:
+def _measure_overlaps(intervals: _KnownActivations, group: Ids, n_groups: int) -> tuple[Exposure, Ints]:
     """Return the exposure to each group of activations, and the activation to which each of its entries belongs."""
     placed = np.flatnonzero(intervals.node >= 0)
     exposure = sweep_exposure(

@@ -216,7 +216,7 @@ class TailEffects:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Fit:
+class _SlowdownFit:
     """The estimated slowdowns of one function (the victim) by other functions (aggressors). Unknown values are NaN.
 
     Arrays of shape (a,) have one entry per aggressor: all functions in a `VictimFit`, and only the co-runners in a
@@ -274,7 +274,7 @@ class _Fit:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class VictimFit(_Fit):
+class VictimFit(_SlowdownFit):
     """One function's regression result, with an array element for every function in the cluster.
 
     The per-aggressor arrays are indexed by function code, shape (F,).
@@ -282,7 +282,7 @@ class VictimFit(_Fit):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SparseFit(_Fit):
+class SparseFit(_SlowdownFit):
     """One function's regression result, with array elements only for the functions that it overlapped with.
 
     Compared with `VictimFit`, this saves memory in large clusters.

@@ -38,23 +38,23 @@ class _Wire(msgspec.Struct, frozen=True, rename="camel", gc=False):
     pass
 
 
-class _Run(_Wire, frozen=True):
+class _EndedRun(_Wire, frozen=True):
     exit_code: int = 0
     reason: str = ""
     started_at: _Time | None = None
     finished_at: _Time | None = None
 
 
-class _State(_Wire, frozen=True):
+class _ContainerState(_Wire, frozen=True):
     waiting: _Wire | None = None
-    terminated: _Run | None = None
+    terminated: _EndedRun | None = None
 
 
 class _ContainerStatus(_Wire, frozen=True):
     name: str = ""
     restart_count: int = 0
-    state: _State = _State()
-    last_state: _State = _State()
+    state: _ContainerState = _ContainerState()
+    last_state: _ContainerState = _ContainerState()
 
 
 class _Condition(_Wire, frozen=True):
@@ -193,7 +193,7 @@ def _read_container_exits(pod: _Pod, *, is_stopped: bool) -> Iterator[ExitReport
                 )
 
 
-def _classify_run(run: _Run, *, is_restarted: bool) -> ReportedStatus:
+def _classify_run(run: _EndedRun, *, is_restarted: bool) -> ReportedStatus:
     """Require both signs of a kill. The reason can be left over from another kill, and a program chooses its code."""
     if run.reason == "OOMKilled" and run.exit_code == SIGKILL_CODE:
         return ReportedStatus.OOM_KILLED

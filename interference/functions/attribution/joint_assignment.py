@@ -94,7 +94,7 @@ class _Hypothesis(NamedTuple):
     is_exact: bool
 
 
-class _Run(NamedTuple):
+class _FilterRun(NamedTuple):
     """One run of the filter: the log likelihood of each interval, and a few assignments, shape (n, _PATHS)."""
 
     hypothesis: _Hypothesis
@@ -198,7 +198,7 @@ def _balance_shares(row: Ints, pod: Ints, interval: Ints, length: Floats, target
     return share / np.bincount(row, share)[row]
 
 
-def _run_filter(replay: Replay, busy: BusyTime, hypothesis: _Hypothesis, rng: np.random.Generator) -> _Run:
+def _run_filter(replay: Replay, busy: BusyTime, hypothesis: _Hypothesis, rng: np.random.Generator) -> _FilterRun:
     until = np.tile(replay.until, (_PARTICLES, 1))
     if not hypothesis.is_exact:
         until += rng.choice(_END_ERRORS_S, until.shape) * rng.random(until.shape)
@@ -211,7 +211,7 @@ def _run_filter(replay: Replay, busy: BusyTime, hypothesis: _Hypothesis, rng: np
         # The order comes from the samples that it has to explain, so it pays for the choice of each pod's place.
         n_measured = np.count_nonzero(np.isfinite(busy.seconds).any(axis=0))
         log_likelihood -= n_measured * np.log(len(replay.candidate) / len(replay.start)) / len(log_likelihood)
-    return _Run(hypothesis, log_likelihood, choices[:, :: _PARTICLES // _PATHS].copy())
+    return _FilterRun(hypothesis, log_likelihood, choices[:, :: _PARTICLES // _PATHS].copy())
 
 
 def _draw_order(busy: BusyTime, rng: np.random.Generator) -> Floats:
@@ -225,7 +225,7 @@ def _draw_order(busy: BusyTime, rng: np.random.Generator) -> Floats:
     return wins
 
 
-def _combine_runs(replay: Replay, runs: list[_Run], n_draws: int) -> Ids:
+def _combine_runs(replay: Replay, runs: list[_FilterRun], n_draws: int) -> Ids:
     """Take each interval's draws from the runs that best explain the records around that interval."""
     distance_s = replay.step * np.abs(np.arange(1 - len(replay.target), len(replay.target)))
     kernel = _RUN_WEIGHT + _NEARBY_WEIGHT * np.exp(-distance_s / _NEARBY_S)

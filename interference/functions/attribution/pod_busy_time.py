@@ -107,7 +107,7 @@ def _measure_cpu_time(pods: ServingPods, edges: Ints, lifetime: Ints, span: tupl
     return cpu_time
 
 
-class _Fit(NamedTuple):
+class _BusyTimeFit(NamedTuple):
     """Busy times, their variances, the variance per busy second, and the number of intervals in the regression."""
 
     seconds: Floats
@@ -116,11 +116,11 @@ class _Fit(NamedTuple):
     n_intervals: int = 0
 
 
-def _fit(cpu_time: Floats, alive: Floats, busy: Floats, mean_duration: float) -> _Fit:
+def _fit(cpu_time: Floats, alive: Floats, busy: Floats, mean_duration: float) -> _BusyTimeFit:
     """Convert CPU time to busy time. `busy` is the total duration of the activations in each interval."""
     is_measured = np.isfinite(cpu_time)
     complete = (alive * is_measured).sum(axis=1) > _MIN_COVERAGE * alive.sum(axis=1)
-    unknown = _Fit(np.full(cpu_time.shape, np.nan), np.ones(cpu_time.shape))
+    unknown = _BusyTimeFit(np.full(cpu_time.shape, np.nan), np.ones(cpu_time.shape))
     if not busy[complete].any():
         return unknown
     total = np.nansum(cpu_time[complete], axis=1)
@@ -137,4 +137,4 @@ def _fit(cpu_time: Floats, alive: Floats, busy: Floats, mean_duration: float) ->
     seconds = np.maximum(cpu_time - idle_cores * alive, 0.0) / cores
     size = np.nan_to_num(seconds)
     spread = np.hypot(_BUSY_SPREAD * size, _IDLE_SPREAD * idle_cores * alive / cores)
-    return _Fit(seconds, noise * (size + 0.1 * mean_duration) + spread**2 + 1e-9, noise, len(busy))
+    return _BusyTimeFit(seconds, noise * (size + 0.1 * mean_duration) + spread**2 + 1e-9, noise, len(busy))

@@ -184,7 +184,7 @@ def _sample_node_hours(executions: Executions) -> Executions:
 
 
 @dataclass(frozen=True, slots=True)
-class _Victim:
+class _SampledRows:
     """One function's n training rows in the sample.
 
     Attributes:
@@ -223,7 +223,7 @@ class _Regression:
     interference: Floats
 
 
-def _build_victims(sample: Executions, exposure: sparse.csr_array) -> list[_Victim]:
+def _build_victims(sample: Executions, exposure: sparse.csr_array) -> list[_SampledRows]:
     usable = sample.is_training_row & (sample.execution > 0)
     n_rows = np.bincount(sample.function[usable], minlength=exposure.shape[1])
     frequent = np.argsort(-n_rows, kind="stable")[:_MAX_VICTIMS]
@@ -236,15 +236,17 @@ def _build_victims(sample: Executions, exposure: sparse.csr_array) -> list[_Vict
         types = sample.node_type[rows, None] == np.unique(sample.node_type[rows])
         counts = np.column_stack([own_exposure.sum(axis=1), own_exposure[:, columns].toarray()])
         if any(log_duration[has_type].std() > 1e-6 for has_type in types.T):
-            victims.append(_Victim(code, rows, log_duration, types, counts))
+            victims.append(_SampledRows(code, rows, log_duration, types, counts))
     return victims
 
 
-def _regress_all(victims: list[_Victim], saturation: Floats, response: float, dilution: float) -> list[_Regression]:
+def _regress_all(
+    victims: list[_SampledRows], saturation: Floats, response: float, dilution: float
+) -> list[_Regression]:
     return [_regress(victim, saturation[victim.rows], response, dilution) for victim in victims]
 
 
-def _regress(victim: _Victim, saturation: Floats, response: float, dilution: float) -> _Regression:
+def _regress(victim: _SampledRows, saturation: Floats, response: float, dilution: float) -> _Regression:
     """Fit the model of `regression.slowdown_model` by Gauss-Newton steps, given the effect of full nodes.
 
     Each slowdown's prior follows its estimate (adaptive ridge). A common prior would shrink the few large slowdowns,
@@ -308,7 +310,7 @@ def _pool(victims: list[_Regression], columns: Floats, change: Floats) -> tuple[
     return information, score
 
 
-def _refine(fit: NodeCapacity, sample: Executions, victims: list[_Victim]) -> NodeCapacity:
+def _refine(fit: NodeCapacity, sample: Executions, victims: list[_SampledRows]) -> NodeCapacity:
     """Improve the response, the dilution, the demands and the capacities by Gauss-Newton steps."""
     codes = np.array([victim.code for victim in victims])
     initial_capacity = fit.capacity
@@ -346,7 +348,7 @@ def _refine(fit: NodeCapacity, sample: Executions, victims: list[_Victim]) -> No
     return replace(fit, dilution=float(np.clip(fit.dilution, 0.0, 1.0)))
 
 
-def _match_throughput(fit: NodeCapacity, sample: Executions, victims: list[_Victim]) -> NodeCapacity:
+def _match_throughput(fit: NodeCapacity, sample: Executions, victims: list[_SampledRows]) -> NodeCapacity:
     """Scale the capacity so that it explains the whole slowdown of the median activation on a full node."""
     log_factor = _measure(sample, fit)[:, 0]
     errors = [np.zeros(1)]

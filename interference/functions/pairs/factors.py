@@ -86,7 +86,7 @@ class Factors:
         return np.asarray(scipy.special.ndtr((log_median - np.log(slowdown)) / self.log_sd))
 
 
-class _Side:
+class _Factor:
     """One factor of all functions, with a normal likelihood each and a common prior on `_GRID`."""
 
     def __init__(self, n_functions: int, typical: float) -> None:
@@ -211,8 +211,8 @@ def fit_factors(fits: Sequence[SparseFit], options: EstimatorOptions) -> Factors
     as_victim = np.minimum((np.bincount(victim, overlaps, n) + rare.overlaps) / options.min_overlaps, 1.0)
     as_aggressor = np.minimum(np.bincount(aggressor, overlaps, n) / options.min_overlaps, 1.0)
 
-    sensitivity = _Side(n, _TYPICAL_SENSITIVITY)
-    pressure = _Side(n, 1.0)
+    sensitivity = _Factor(n, _TYPICAL_SENSITIVITY)
+    pressure = _Factor(n, 1.0)
     relative_sd, average_weight = 1.0, 1.0
 
     def scatter(own: Floats, other: Floats, weight: float) -> Floats:
