@@ -8,16 +8,8 @@ import pkgutil
 import subprocess
 import tempfile
 
-PACKAGES = (
-    "pipeline",
-    "featurestore",
-    "interference",
-    "diagnosis",
-    "rules",
-    "remedies",
-    "jobs",
-    "colocation_advisor",
-)
+from pipeline.version import PACKAGES
+
 #: Libraries that the advisor imports only inside functions.
 LAZY_IMPORTS = (
     "azure.identity",

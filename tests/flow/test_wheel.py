@@ -15,21 +15,11 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from pipeline.version import PACKAGES
 from tests.support.fake_cluster import fake_cluster
 from tests.support.renderers import find_program
 
 pytestmark = pytest.mark.wheel
-
-PACKAGES = (
-    "colocation_advisor",
-    "pipeline",
-    "featurestore",
-    "interference",
-    "diagnosis",
-    "rules",
-    "remedies",
-    "jobs",
-)
 
 
 def run(*command: str | Path, cwd: Path, code: int = 0) -> str:
