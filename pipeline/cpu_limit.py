@@ -1,6 +1,7 @@
 """The number of CPUs that this process may use, for sizing thread pools.
 
 In a container, ``os.cpu_count`` reports the CPUs of the whole node. Threads beyond the CPU limit only get throttled.
+``joblib.cpu_count`` cannot be used, because it imports NumPy, whose pools must be sized before that.
 """
 
 import math

@@ -82,7 +82,10 @@ class Mixture:
 
 
 def benjamini_hochberg(p_values: Floats, level: float) -> Mask:
-    """Return which p-values are discoveries at a false discovery rate of `level`. NaN values are ignored."""
+    """Return which p-values are discoveries at a false discovery rate of `level`. NaN values are ignored.
+
+    SciPy has this procedure too, but importing ``scipy.stats`` would slow down every training.
+    """
     discovered = np.zeros(len(p_values), bool)
     tested = np.flatnonzero(np.isfinite(p_values))
     order = tested[np.argsort(p_values[tested], kind="stable")]
