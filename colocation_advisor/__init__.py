@@ -1,7 +1,7 @@
 """Find out which workloads slow each other down on Kubernetes nodes, and what to do about it.
 
-The names in ``__all__`` are the public Python API. Each is imported on first use (PEP 562), because the command line
-and the server are in this package too, and must start without the numerical libraries.
+This package holds what users meet: the commands, the server, the reports, and the Python API in ``__all__``.
+The API is imported on first use (PEP 562), so that commands and the server start without the numerical libraries.
 """
 
 from importlib import import_module

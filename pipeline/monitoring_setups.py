@@ -32,14 +32,12 @@ class Setup(NamedTuple):
         signs: Regular expressions by label. The set-up is recognised if a trusted series matches all those of a sign.
         defaults: What it lacks without changes, in sentences.
         remedies: The most important one first.
-        has_run: Whether we ran the set-up and its remedies. Otherwise they are derived from its documentation.
     """
 
     name: str
     signs: tuple[Mapping[str, str], ...]
     defaults: str
     remedies: tuple[SetupChange, ...] = ()
-    has_run: bool = False
 
 
 _KUBELET_JOB: Final = """\

@@ -310,9 +310,9 @@ def workloads(
 ) -> None:
     """List each workload's interference and resource classes.
 
-    A workload is a function or the top owner of a pod, such as a Deployment. Its class is noisy if it slows down a
-    typical neighbour by 5 % or more, and sensitive if a typical neighbour slows it down by as much. These come
-    first. A class is marked as predicted if it rests on the usage of similar functions.
+    A workload is a function or the top owner of a pod, such as a Deployment. Its class is noisy if it slows its
+    neighbours down by 5 % on average, and sensitive if they slow it down by as much. These come first.
+    A class is marked as predicted if it rests on the usage of similar functions.
 
     The levels of usage are those of one pod at the 90th percentile. Notes below the table say why a workload could
     not be checked, and whether its own CPU limit or its own load slows it down.

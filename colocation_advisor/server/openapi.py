@@ -97,7 +97,8 @@ class _MsgspecSchemas(OpenAPISchemaPlugin):
         [schema], components = msgspec.json.schema_components(
             [annotation], ref_template="#/components/schemas/{name}"
         )
-        if "enum" in components.get("Reason", {}):  # A recommendation's reasons have a type of the same name.
+        # A recommendation's reasons have a type of the same name. Users' pickles name both, so neither is renamed.
+        if "enum" in components.get("Reason", {}):
             components["VerdictReason"] = components.pop("Reason")
             components = json.loads(json.dumps(components).replace('/Reason"', '/VerdictReason"'))
         for name, component in components.items():

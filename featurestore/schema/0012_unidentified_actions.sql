@@ -1,4 +1,4 @@
--- The name for action pods of an unknown function used to be one that any pod could take through its owner.
+-- Give the action pods of an unknown function a name that no other pod can take through its owner.
 UPDATE placements SET workload = namespace || '/pods/(unidentified-actions)'
 WHERE workload = namespace || '/pods/unidentified-actions' AND starts_with(pod, 'wsk');
 

@@ -29,7 +29,7 @@ DELETE FROM node_causes;
 INSERT INTO node_causes FROM causes_by_node;
 DROP TABLE causes_by_node;
 
--- They also had one finding for all victims of a node. The next assessment lists those again, one for each victim.
+-- Drop each finding that covers all victims of a node. The next assessment lists one for each victim.
 UPDATE plans SET document = json_merge_patch(document, json_object(
     'other_causes', list_filter(
         json_extract(document, '$.other_causes[*]'), lambda cause: NOT json_exists(cause, '$.victims')

@@ -43,7 +43,7 @@ SELECT cluster, f ->> 'id', json_object(
     FROM reported WHERE coalesce(f ->> 'linked_id', '') = ''
 ) WHERE is_proven OR ((f ->> 'state') = 'changed' AND (f ->> '$.change.at') IS NOT NULL);
 
--- They accepted all inherited delay of a victim with one ID. That ID now stands for the culprits that were known.
+-- Turn an acceptance of all inherited delay of a victim into one for each known culprit, with the same ID.
 UPDATE plans SET document = json_merge_patch(document, json_object(
     'acceptances', json_extract(document, '$.acceptances[*]') || added
 ))::VARCHAR FROM (

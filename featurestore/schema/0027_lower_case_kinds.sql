@@ -1,4 +1,4 @@
--- Imports used to keep the letter case of a kind, as in shop/Deployment/search. An OpenWhisk package is no kind.
+-- Put the kind in names such as shop/Deployment/search in lower case. An OpenWhisk package is no kind.
 -- The next training recomputes the models and the findings.
 CREATE TEMP TABLE renames AS
 SELECT cluster, workload AS old,

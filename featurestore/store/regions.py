@@ -116,7 +116,7 @@ ORDER BY "start", activation_id
 def read_drains(con: DuckDBPyConnection, cluster: str, since: datetime, until: datetime) -> pa.Table:
     """Return the checkpoints (drains) of stream jobs that started in [since, until), as activations for training.
 
-    The columns are those of `training_windows.read_activations`. A drain has a single duration for all pods of its
+    The columns are those of `training_data.read_activations`. A drain has a single duration for all pods of its
     region, so it becomes one activation on the node that hosted most of them. Drains whose pods are unknown are
     omitted. The slowest pod is not reported and may be on another node. That adds noise, which can hide interference
     but does not create it.

@@ -15,8 +15,8 @@ The advisor works with the series that you have. If an important one is missing,
 of the snippets below that you need, with only the metrics that you lack. For any other set-up, it lists the missing
 [metrics](#metrics-that-are-read).
 
-kube-prometheus-stack, Rancher Monitoring, and the Kubernetes stacks of VictoriaMetrics and OpenTelemetry need no
-change. We tested most set-ups only with a recording whose labels and metrics we changed to match them.
+The snippets are derived from each set-up's documentation. [We have run](tested-integrations.md) only
+kube-prometheus-stack, which needs no change.
 
 {PRESSURE_ADVICE}, in every set-up.
 Exporters must run in [a trusted namespace](../how-to/latency-metrics.md#which-series-are-believed).
@@ -34,10 +34,9 @@ def markdown() -> str:
 
 def _describe_setup(setup: Setup) -> Iterator[str]:
     signs = (", ".join(f'{label}=~"{pattern}"' for label, pattern in sign.items()) for sign in setup.signs)
-    status = "We have run it." if setup.has_run else "Only derived from its documentation; we have not run it."
     yield f"## {setup.name}\n"
     yield f"{setup.defaults}\n"
-    yield f"- Recognised by {' or '.join(f'`{sign}`' for sign in signs)}.\n- {status}\n"
+    yield f"Recognised by {' or '.join(f'`{sign}`' for sign in signs)}.\n"
     for remedy in setup.remedies:
         snippet = fill_snippet(remedy, EXPORTERS).snippet
         yield f"{remedy.advice}:\n\n```yaml\n{snippet}```\n" if snippet else f"{remedy.advice}.\n"
