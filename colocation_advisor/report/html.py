@@ -46,7 +46,7 @@ from diagnosis.findings.node_map import NodeMap
 from diagnosis.findings.pair_plots import PairPlot
 from diagnosis.findings.ranking import shorten_names
 from diagnosis.harm.course import Span
-from diagnosis.problems.titles import describe_effect, describe_size
+from diagnosis.problems.titles import describe_part, describe_size
 from featurestore.records.finding_parts import Action, LostTime
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import HOURLY_LOSS
@@ -181,7 +181,7 @@ def render_card(
         "article", "finding", element("h2", "", *_render_title(finding, names)), id=f"finding-{finding.rank}"
     )
     if finding.harm.has_loss:
-        card.append(element("p", "figures measured", element("strong", "", describe_effect(finding))))
+        card.append(element("p", "figures measured", element("strong", "", describe_part(finding))))
     if share := finding.harm.latency_share:
         delay = wording.format_cost(finding)
         total = f"The total delay is {delay}, or {format_share(share)} of the victim's total request time."

@@ -69,6 +69,7 @@ def outline_incidents(findings: Findings, names: Names, limit: int, *, is_brief:
     for group in groups[:limit]:
         worst = group[0]
         sentences = list(tell_incident(worst, names, is_brief=is_brief))
+        sentences += explain_figures(worst, findings)
         if len(group) > 1:
             nodes = join_names(sorted({incident.node for incident in group}), _MAX_NAMES)
             repeats = describe_repeats(group, findings.until)
@@ -165,6 +166,19 @@ def tell_incident(incident: Incident, names: Names, *, is_brief: bool = False) -
         yield from incident.caveats
     if resource and not incident.origin and (incident.not_cleared or incident.cause is IncidentCause.NODE):
         yield SHORTAGE_WORDING[resource].next_step
+
+
+def explain_figures(incident: Incident, findings: Findings) -> Iterator[str]:
+    """Yield a sentence on what the story's latencies cover, if the title of a victim's problem has other ones."""
+    victims = incident.victims[:_MAX_NAMES]
+    in_story = {each.workload: format_duration_change(*each.latency_s) for each in victims if each.latency_s}
+    for finding in findings.all_causes:
+        latency_s = finding.worst_times and finding.worst_times.latency_s
+        is_in_story = finding.victim in in_story and incident.id in finding.incidents
+        if is_in_story and latency_s and format_duration_change(*latency_s) != in_story[finding.victim]:
+            scope = f"this one incident, for the pods on {incident.node}"
+            yield f"These are the latencies of {scope}, so they differ from the problem's."
+            return
 
 
 def _describe_own_exit(incident: Incident, names: Names) -> str:

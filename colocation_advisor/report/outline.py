@@ -25,7 +25,7 @@ from colocation_advisor.report.problems import describe_result, describe_state, 
 from diagnosis.findings.acceptance import list_acceptable, list_annotation_errors
 from diagnosis.findings.harm import rank_urgency
 from diagnosis.findings.ranking import shorten_names
-from diagnosis.problems.titles import describe_effect, describe_size, name_cause
+from diagnosis.problems.titles import describe_effect, describe_part, describe_size, name_cause
 from featurestore.records.causes import CAUSES
 from featurestore.records.finding_parts import (
     Account,
@@ -331,7 +331,7 @@ def _outline_findings(findings: Findings, names: Names, limit: int) -> Section |
         state = (
             "Active." if finding.state is FindingState.ACTIVE and not finding.obstacle else describe_state(finding)
         )
-        rows.append((cause, names[finding.victim], describe_effect(finding), state))
+        rows.append((cause, names[finding.victim], describe_part(finding), state))
     return _tabulate("All findings", ("Cause", "Victim", "Harm", "State"), rows, limit)
 
 

@@ -82,7 +82,7 @@ def outline_problems(
         if isinstance(origin, Unexplained) and problem.is_background:
             remedy = Item("Advice", advise_on_service(names[origin.victim], origin.fact))
         if origin.receipt and not step:
-            remedy = Item(remedy.label, remedy.text + _describe_callers_gain(origin, names))
+            remedy = Item(remedy.label, remedy.text + _describe_callers_gain(origin, members, names))
         if step and worst.is_consequence:
             remedy = Item(f"{remedy.label} for the possibly related problem", remedy.text)
         first = first_with_action.setdefault(problem.action, problem)
@@ -151,7 +151,7 @@ def _describe_attempt(members: Sequence[Finding], names: Names, until: datetime 
         workload = names.get(relief.before.workload, relief.before.workload)
         text += (
             f" Measured since the change at {format_time(proof.change.at, until)}: {gain} delay;"
-            f" {workload} {relief.describe()} under the same load."
+            f" {workload} {relief.describe_after()} under the same load."
         )
     return text
 
@@ -191,11 +191,12 @@ def _describe_remedy(finding: Finding, action: Action | None, *, has_planned_pro
     return Item("Fix", f"None is needed now. {finding.obstacle}".strip())
 
 
-def _describe_callers_gain(origin: Finding, names: Names) -> str:
+def _describe_callers_gain(origin: Finding, members: Sequence[Finding], names: Names) -> str:
     """Return a further sentence for the proof of a fix, with the latency of the worst callers, or ""."""
     reliefs = origin.proof.reliefs if origin.proof else []
-    callers = [each for each in reliefs if each.before.workload != origin.victim]
-    changes = [f"{names.get(each.before.workload, each.before.workload)} {each.describe()}" for each in callers]
+    slowed_s = {each.victim: each.harm.latency_s for each in reversed(members) if isinstance(each, Dependency)}
+    callers = {each.before.workload: each for each in reliefs if each.before.workload != origin.victim}
+    changes = [f"{names.get(name, name)} {relief.describe(slowed_s.get(name))}" for name, relief in callers.items()]
     return f" Of its callers, {join_names(changes, _MAX_CALLERS)}." if changes else ""
 
 

@@ -7,9 +7,11 @@ from typing import Final
 
 from colocation_advisor.report.blocks import Block, Command, Item, Outline, Paragraph, Patch, Section, Table
 from colocation_advisor.report.wording import build_shortener
+from diagnosis.findings.short_names import omit_kind
 from featurestore.records.risks import Answer, Outlook
 from jobs.release_input import UncheckedObject
 from pipeline.formats import count_noun, join_names
+from pipeline.workload_names import NAME_IN_TEXT
 from pipeline.yaml_output import dump_yaml
 
 _MAX_NAMES: Final = 5
@@ -58,7 +60,9 @@ def outline_release(outlooks: Sequence[Outlook], unchecked: Sequence[UncheckedOb
 def _shorten_names(outline: Outline) -> Outline:
     """Give the workloads their short names in the sentences and the table, but not in commands and patches."""
     blocks = [block for section in outline.sections for block in section.blocks]
-    texts = [block.text for block in blocks if isinstance(block, Item)]
+    mentioned = [name for block in blocks if isinstance(block, Item) for name in NAME_IN_TEXT.findall(block.text)]
+    # The title of a fix already has short names, which must not make the full ones ambiguous.
+    texts = [name for name in mentioned if omit_kind(name) != name]
     texts += [row[0] for block in blocks if isinstance(block, Table) for row in block.rows]
     shorten = build_shortener(texts)
 

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Final
 
 from diagnosis.findings.short_names import omit_kinds
+from diagnosis.problems.titles import format_share_change
 from featurestore.records.causes import CAUSES
 from featurestore.records.finding_parts import BaselineCheck, LostTime
 from featurestore.records.findings import (
@@ -76,8 +77,7 @@ def format_slow_requests(finding: NoisyNeighbour) -> str:
     """Format the share of slow requests at quiet times and next to the busy aggressor: "2.1 → 14 %"."""
     if finding.slow_request_shares is None or finding.is_solved:  # The shares can include the time after a fix.
         return "-"
-    calm, exposed = (format_two_digits(round(100 * share, 1)) for share in finding.slow_request_shares)
-    return f"{calm} → {exposed} %"
+    return format_share_change(*finding.slow_request_shares)
 
 
 def describe_other_cause(finding: OtherCause, names: Names) -> str:

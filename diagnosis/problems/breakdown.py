@@ -7,7 +7,7 @@ to a finding, so that the answer has the same problems and fixes as the list, an
 import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Final
 
 import pandas as pd
@@ -33,11 +33,13 @@ from diagnosis.problems.measured_range import MeasuredRange, RangeHistory
 from diagnosis.problems.steps import select_steps
 from diagnosis.problems.titles import describe_fact, describe_harm, describe_origin, describe_path, name_origin
 from featurestore.arrow_conversion import to_frame
+from featurestore.numeric.coincidence import MARGIN_S
 from featurestore.records.causes import CAUSES, Cause, IncidentCause
 from featurestore.records.finding_parts import (
     ActionKind,
     Breakdown,
     CauseShare,
+    FactKind,
     Harm,
     Severity,
     Suspect,
@@ -65,6 +67,7 @@ from pipeline.formats import (
     count_noun,
     format_change,
     format_duration,
+    format_duration_change,
     format_share,
     join_names,
     join_workloads,
@@ -132,6 +135,8 @@ def explain_range(
         rows = pd.concat([rows, shares], ignore_index=True)
     hours = Period(min(period.since, measured.measured.since), period.until)
     summed, ratings = measure_period(findings.with_causes(list(own.values())), to_loss_table(rows), hours)
+    factor = _adopt_listed_usual(measured, [each for name, each in own.items() if name in contained])
+    ratings = {name: _scale_latencies(rating, factor) for name, rating in ratings.items()}
     rated = _rate_in_range(summed, ratings, own, contained, measured)
     steady_costs = measured.measure_steady_costs()
     steady = {each.id for each in in_list.values() if is_only_estimated(each) and not _had_parted(each, period)}
@@ -182,7 +187,7 @@ def _select_problems(
             return True
         is_delayed = bool(finding.request_s) and (finding.impact or 0.0) >= IMPACT.info
         # Its severity can rest on a slow tail at other times, so the range itself must show a rise.
-        usual_s, slow_s = (finding.worst_times and finding.worst_times.latency_s) or (0.0, 0.0)
+        usual_s, slow_s = _read_latencies(finding) or (0.0, 0.0)
         has_risen = slow_s > (1 + MIN_SLOWDOWN) * usual_s or bool(finding.harm.wait_s)
         is_felt = is_delayed or (has_risen and finding.severity is not Severity.INFO)
         return not finding.is_background and (is_felt or finding.id in steady)
@@ -236,9 +241,15 @@ def _find_findings(
         return in_list.get(subject.id) or _mark_unlisted(RECORDS[subject.cause](victim=subject.victim))
 
     def add_fact(finding: Dependency | Unexplained, place: str) -> Finding:
-        fact = next(iter(measured.list_facts(place) or ()), None)
+        facts = measured.list_facts(place) or []
+        if place in fixed:  # That rollout is no lead.
+            facts = [each for each in facts if each.kind is not FactKind.ROLLOUT]
+        fact = next(iter(facts), None)
         return replace(finding, fact=fact, periods=[(measured.measured.since, measured.measured.until)])
 
+    fixes = [each.change for each in in_list.values() if each.change and each.is_solved]
+    earliest = measured.measured.since - timedelta(seconds=MARGIN_S)
+    fixed = {each.target for each in fixes if earliest <= each.at <= measured.measured.until}
     loss = measured.tabulate()
     rows = to_frame(loss)
     own_causes = [cause for cause in Cause if cause is not Cause.DEPENDENCY]
@@ -270,6 +281,26 @@ def _has_same_origin(listed: Dependency, new: Dependency) -> bool:
         return False
     has_no_cause = new.origin_id == new.problem_subject.id and listed.origin_cause is None
     return has_no_cause or new.origin_id in (listed.origin_id, listed.linked_id)
+
+
+def _adopt_listed_usual(measured: MeasuredRange, contained: Sequence[Finding]) -> float:
+    """Apply `MeasuredRange.adopt_usual` for the largest of the findings that keep the list's figures."""
+    largest = max(contained, key=lambda each: each.request_s or 0.0, default=None)
+    latency_s = largest and _read_latencies(largest)
+    return measured.adopt_usual(latency_s[0]) if latency_s else 1.0
+
+
+def _read_latencies(finding: Finding) -> tuple[float, float] | None:
+    return finding.worst_times.latency_s if finding.worst_times else None
+
+
+def _scale_latencies(rating: Rating, factor: float) -> Rating:
+    def scale(latency_s: tuple[float, float] | None) -> tuple[float, float] | None:
+        return latency_s and (factor * latency_s[0], factor * latency_s[1])
+
+    times = rating.worst_times and replace(rating.worst_times, latency_s=scale(rating.worst_times.latency_s))
+    own = rating.own and rating.own._replace(latency_s=scale(rating.own.latency_s))
+    return rating._replace(worst_times=times, own=own)
 
 
 def _rate_in_range(
@@ -387,7 +418,7 @@ def _build_breakdown(answer: Findings, cluster: Findings, measured: MeasuredRang
         mean, usual = map(format_duration, measured.unadjusted_s)
         sentence += f"; its mix of requests changed, so the mean of all requests rose from {usual} to {mean}"
     summary = f"From {format_period(measured.measured.since, measured.measured.until)}, {sentence}."
-    notes = list(measured.notes)
+    notes = [*_explain_latencies(answer, cluster, measured), *measured.notes]
     # A service that waits for something that no metric shows appears to have one of these causes.
     if main and main.root_cause in (Cause.UNEXPLAINED, Cause.DEPENDENCY, Cause.OWN_LOAD):
         related = _find_related(main, cluster, measured)
@@ -421,6 +452,27 @@ def _build_breakdown(answer: Findings, cluster: Findings, measured: MeasuredRang
         suspects=[Suspect(name, problem.id) for problem in answer.problems for name in problem.suspects],
         notes=notes,
     )
+
+
+def _explain_latencies(answer: Findings, cluster: Findings, measured: MeasuredRange) -> Iterator[str]:
+    """Yield a note if the problems have another usual latency than the summary, or other figures than in the list."""
+    if not measured.usual_s:
+        return
+    usual = format_duration(measured.usual_s)
+    ids = {name for problem in answer.problems for name in problem.findings}
+    shown = {each.id: pair for each in answer.all_causes if each.id in ids and (pair := _read_latencies(each))}
+    if any(format_duration(usual_s) != usual for usual_s, _ in shown.values()):
+        yield (
+            f"The usual {usual} is that of all requests in the range. A problem with another usual latency gives"
+            " what only the affected requests would have taken without its cause."
+        )
+    listed = (each for each in cluster.all_causes if each.id in shown and not each.is_background)
+    pairs = [(shown[each.id], in_list) for each in listed if (in_list := _read_latencies(each))]
+    if any(format_duration_change(*here) != format_duration_change(*in_list) for here, in_list in pairs):
+        yield (
+            "If a problem extends beyond the range, its figures here show how much it raised the mean of all requests"
+            " in the range. The list of problems has its whole harm."
+        )
 
 
 def _sum_by_problem(findings: Sequence[Finding]) -> dict[str, float]:

@@ -13,6 +13,7 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
+from msgspec.structs import replace
 
 from diagnosis.harm.traffic import MIN_SLOWDOWN, Measurements, share_of
 from diagnosis.harm.usual_level import REACH
@@ -221,6 +222,21 @@ class MeasuredRange:
         if usual_s and mean_s > (1 + MIN_SLOWDOWN) * adjusted_factor * usual_s:
             self.unadjusted_s = (mean_s, usual_s)
         self.notes.append("These latencies are those at its usual mix of requests, and can leave out long polls.")
+
+    def adopt_usual(self, listed_s: float) -> float:
+        """Report the list's usual latency if it differs from the measured one only by noise, and return their ratio.
+
+        The difference must also be small next to the rise, so that it neither invents nor hides a slowdown.
+        """
+        if not (self.mean_s and self.usual_s):
+            return 1.0
+        if abs(listed_s - self.usual_s) > MIN_SLOWDOWN * min(self.usual_s, self.mean_s - self.usual_s):
+            return 1.0
+        factor = listed_s / self.usual_s
+        self.usual_s = listed_s
+        if self.table:
+            self.table.steps = [replace(step, usual_s=factor * step.usual_s) for step in self.table.steps]
+        return factor
 
     @property
     def has_timed_calls(self) -> bool:

@@ -215,10 +215,11 @@ def describe_problem_effect(finding: Finding) -> str:
         is_large = harm.request_s and (finding.impact or 0.0) >= IMPACT.warning
         return ", ".join([*_list_disruptions(harm), *([delay] if is_large else [])])
     remark = times.remark
-    is_raised = finding.severity is Severity.WARNING and (finding.impact or 0.0) < IMPACT.warning
-    if is_raised and not remark and isinstance(finding, NoisyNeighbour) and finding.slow_request_shares:
-        usual, exposed = map(format_share, finding.slow_request_shares)
-        remark = f"a warning, because slow requests rose from {usual} to {exposed}"
+    shares = finding.slow_request_shares if isinstance(finding, NoisyNeighbour) else None
+    is_small = (finding.impact or 0.0) < IMPACT.warning and not remark
+    is_raised = finding.severity is Severity.WARNING and (is_small or not harm.request_s)
+    if is_raised and shares and shares[1] > shares[0]:
+        remark = f"a warning, because slow requests rose: {format_share_change(*shares)}"
     return f"{delay} ({remark})" if remark else delay
 
 
@@ -304,7 +305,10 @@ def name_cause(finding: Finding, names: Names) -> str:
     if subject.aggressor:
         return names[subject.aggressor]
     if isinstance(finding, Dependency):
-        return f"calls to {' → '.join(names[name] for name in finding.path[1:])}"
+        calls = f"calls to {' → '.join(names[name] for name in finding.path[1:])}"
+        if finding.culprit:
+            return f"{calls} ({names[finding.culprit]})"
+        return f"{calls} ({CAUSES[finding.origin_cause].name})" if finding.origin_cause else calls
     if isinstance(finding, Crowding) and finding.source:
         return finding.source
     cause = CAUSES[finding.cause].name
@@ -325,15 +329,12 @@ def _name_resource(finding: Finding) -> str:
 
 
 def describe_effect(finding: Finding) -> str:
-    """Say what a cause did in the period or, if that is not known, what it can do.
-
-    A solved slowdown whose harm lies before the period quotes its proof.
-    """
+    """Say what a cause did in the period or, if that is not known, what it can do."""
     harm = finding.harm
     relief = finding.proof.find_relief(finding.victim) if finding.proof else None
     if finding.is_solved and relief and relief.before.signal is Signal.LATENCY and not harm.is_disruptive:
-        before = _describe_delay(harm) if harm.latency_s else f"{format_duration(relief.before.value)} of latency"
-        return f"{before} before the fix"
+        # If its harm lies before the period, only the receipt has the figures.
+        return f"{_describe_delay(harm) if harm.latency_s else 'slow'} before the fix"
     if finding.slowdown is None and not harm.has_loss:
         return "no incident in this period"
     if not isinstance(finding, NoisyNeighbour):
@@ -343,6 +344,19 @@ def describe_effect(finding: Finding) -> str:
     if not harm.has_loss or finding.is_tail_only:
         return f"{format_harm(finding)}, estimated for a fully busy neighbour{basis}"
     return describe_harm(harm) + basis
+
+
+def describe_part(finding: Finding) -> str:
+    """Apply `describe_effect`, and add the latencies of the title if other causes of the problem added to them."""
+    effect = describe_effect(finding)
+    harm = finding.harm
+    whole_s = finding.worst_times and finding.worst_times.latency_s
+    if finding.is_background or not (whole_s and harm.usual_latency_s and harm.latency_s):
+        return effect
+    whole = format_duration_change(*whole_s)
+    if whole == format_duration_change(harm.usual_latency_s, harm.latency_s):
+        return effect
+    return f"{effect} (all causes of the problem: {whole})"
 
 
 def describe_harm(harm: Harm) -> str:
@@ -371,13 +385,17 @@ def _describe_delay(harm: Harm) -> str:
         share = f" for {format_share(harm.request_share)} of requests" if harm.request_share else ""
         return format_duration_change(harm.usual_latency_s, harm.latency_s) + (duration or share)
     if harm.wait:
-        change = " → ".join(format_two_digits(round(100 * share, 1)) for share in (harm.usual_wait or 0.0, harm.wait))
-        return f"waits {change} % of the time{duration}"
+        return f"waits {format_share_change(harm.usual_wait or 0.0, harm.wait)} of the time{duration}"
     if harm.request_s:
         return f"{format_lost(harm.request_s)} of delay over all requests"
     if harm.wait_s:
         return f"waited for {format_lost(harm.wait_s)}"
     return f"{format_share(harm.slowdown)} slower" if harm.slowdown else ""
+
+
+def format_share_change(usual: float, actual: float) -> str:
+    """Format the change of a small share: "2.1 → 14 %"."""
+    return " → ".join(format_two_digits(round(100 * share, 1)) for share in (usual, actual)) + " %"
 
 
 def _differ(usual_s: float, slow_s: float) -> bool:

@@ -58,7 +58,7 @@ from featurestore.records.incidents import (
     sort_victims,
 )
 from featurestore.records.problems import Alert
-from featurestore.records.proofs import ChangeKind, KnownChange, Proof, write_receipt
+from featurestore.records.proofs import ChangeKind, KnownChange, Proof, redact_receipt
 from featurestore.records.risks import Risk
 from featurestore.records.verdicts import Verdict
 from featurestore.snapshot import TABLES, Snapshot, empty_snapshot, iter_rows, map_function_namespaces
@@ -445,7 +445,7 @@ class _TeamView:
             proof = self._show_proof(
                 finding.proof, is_own=own_roles == _ROLES and not isinstance(finding, Dependency)
             )
-            receipt = write_receipt(proof, finding.victim, finding.harm.latency_s) if finding.receipt else None
+            receipt = finding.receipt and redact_receipt(finding.receipt, proof, finding.victim)
             fields |= {"proof": proof, "change": proof.change, "receipt": receipt}
         return type(finding)(**fields)
 

@@ -9,7 +9,6 @@ from enum import StrEnum, auto
 from typing import Final
 
 import msgspec
-from msgspec.structs import replace
 
 from featurestore.records.verdicts import PRESSURES, Signal
 from featurestore.schemas import WINDOW_MIN_EFFECT
@@ -19,6 +18,8 @@ from pipeline.formats import format_change, format_duration, format_share
 Value = float | str
 #: The word that users read for each side of a finding.
 ROLE_NAMES: Final = {"victim": "victim", "aggressor": "culprit"}
+#: The part of a receipt from these words on has only the victim's own figures.
+_MEASURED: Final = "At those times, the victim"
 
 
 class ChangeKind(StrEnum):
@@ -155,16 +156,28 @@ class Relief(msgspec.Struct, frozen=True):
     def _scale(self) -> float:
         return self.after.share / self.before.share if self.after.share and self.before.share else 1.0
 
-    def describe(self) -> str:
-        """Return a clause without its subject: "took 100 ms before the change and 85 ms after it"."""
+    def describe(self, slowed_s: float | None) -> str:
+        """Return a clause without its subject: "took 100 ms before the change and 85 ms after it".
+
+        It quotes `slowed_s`, the slowed latency of the workload's finding, if that is known.
+        """
         before = self.before.value
         after = self.after.value
         if self.before.signal is Signal.LATENCY:
+            before = slowed_s or before
             return f"took {format_duration(before)} before the change and {format_duration(after)} after it"
-        shares = f"{format_share(before)} → {format_share(after)}"
+        return self._describe_share(f"{format_share(before)} → {format_share(after)}")
+
+    def describe_after(self) -> str:
+        """Return such a clause on the time after the change alone: "took 85 ms"."""
+        if self.after.signal is Signal.LATENCY:
+            return f"took {format_duration(self.after.value)}"
+        return self._describe_share(format_share(self.after.value))
+
+    def _describe_share(self, share: str) -> str:
         if self.before.signal in PRESSURES:
-            return f"waited for {shares} of the time"
-        return f"was slow for {shares} of its requests"
+            return f"waited for {share} of the time"
+        return f"was slow for {share} of its requests"
 
 
 class Proof(msgspec.Struct, frozen=True, kw_only=True):
@@ -176,7 +189,8 @@ class Proof(msgspec.Struct, frozen=True, kw_only=True):
         reason: Why, in one sentence that has no name or figure.
         promise: What the plan had expected of it, if it had advised it.
         before: What it is compared with, or None if the windows of the harm were not read.
-        reliefs: What was measured. The workload that has gained least comes first, and decides.
+        reliefs: The levels that the test compared. They cover only the minutes with the trigger, so the one before
+            the change is not the finding's `Harm`. The workload that has gained least comes first, and decides.
         is_apart: Whether the two no longer shared a node in the test.
     """
 
@@ -204,18 +218,29 @@ class Receipt(msgspec.Struct, frozen=True):
 def write_receipt(proof: Proof, victim: str, slowed_s: float | None) -> Receipt:
     """Describe a fix for one of the workloads that it has helped, given the slowed latency of its finding."""
     relief = proof.find_relief(victim)
-    if relief and slowed_s and relief.before.signal is Signal.LATENCY:
-        relief = Relief(replace(relief.before, value=slowed_s), relief.after)
     sentences = [proof.change.description, proof.reason]
     remaining = None
     if relief:
-        sentences += _describe_relief(relief)
+        sentences += _describe_relief(relief, slowed_s)
         if relief.after.signal is Signal.LATENCY:
             remaining = max(relief.after.harm, 0.0)
     return Receipt(proof.change.at, " ".join(sentences), remaining)
 
 
-def _describe_relief(relief: Relief) -> Iterator[str]:
-    yield f"At those times, the victim {relief.describe()}."
-    if relief.after.signal is Signal.LATENCY and relief.after.harm >= WINDOW_MIN_EFFECT:
-        yield f"A slowdown of {format_change(relief.after.harm)} remains."
+def redact_receipt(receipt: Receipt, proof: Proof, victim: str) -> Receipt:
+    """Reduce a receipt to the change and the reliefs of a redacted `proof`, and keep the figures that it quotes."""
+    description = f"{proof.change.description} {proof.reason}"
+    if proof.find_relief(victim) is None:
+        return Receipt(receipt.at, description)
+    _, opening, figures = receipt.description.rpartition(_MEASURED)
+    if opening:
+        description += f" {opening}{figures}"
+    return Receipt(receipt.at, description, receipt.remaining)
+
+
+def _describe_relief(relief: Relief, slowed_s: float | None) -> Iterator[str]:
+    yield f"{_MEASURED} {relief.describe(slowed_s)}."
+    after = relief.after
+    if after.signal is Signal.LATENCY and after.harm >= WINDOW_MIN_EFFECT:
+        usual = format_duration(after.usual)
+        yield f"A slowdown of {format_change(after.harm)} remains, against {usual} at calm times since the change."

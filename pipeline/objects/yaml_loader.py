@@ -185,6 +185,8 @@ def describe_error(where: object, text: str, error: Exception) -> str:
         line = "".join(text.split("\n")[mark.line : mark.line + 1])
         if line.lstrip(" ").startswith("\t"):
             problem = "the line is indented with a tab; use spaces"
+        elif "{{" in line:
+            problem = "the line has a template; render it first, for example with helm template"
         elif line.startswith("```"):
             problem = "remove the code fence"
         elif pasted := re.search(r"(^ *|:)\N{NO-BREAK SPACE}", text, re.MULTILINE):

@@ -1,5 +1,6 @@
 """Check in a real browser that the pages keep what the reader did, and show the state of sources and drives."""
 
+import json
 import re
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -14,6 +15,7 @@ from featurestore.store.database import Store
 from featurestore.store.queries import JobRun, record_run
 from jobs.config import StoreSettings
 from pipeline.disk_records import Drive
+from rules.hosts.label_keys import JOB_LABEL, PE_LABEL
 from tests.browser.test_ui_edge_cases import Reviewer, write_nodes
 from tests.support.browser import BrowserTab, needs_chromium, open_tab
 from tests.support.sample_findings import ENCODE, UNTIL, WEB, build_snapshot
@@ -123,3 +125,12 @@ def test_an_offline_drive_is_not_green(chromium: Browser) -> None:
     app = FakeBackend(snapshot(UNTIL, {"disks": rows})).app()
     with serve_app(app) as url, open_tab(chromium, f"{url}/ui/requirements") as tab:
         expect(tab.page.locator("[data-label=Health] .bad")).to_have_text("offline")
+
+
+def test_processing_elements_are_listed_by_their_number(chromium: Browser) -> None:
+    labels = {pe: json.dumps({JOB_LABEL: "feed", PE_LABEL: f"feed-{pe}"}) for pe in (0, 1, 10, 2)}
+    pod = {"cluster": "c1", "namespace": "etl", "node": "n1"}
+    rows = [pod | {"pod": f"feed-{pe}", "labels": text} for pe, text in labels.items()]
+    app = FakeBackend(snapshot(UNTIL, {"placements": rows})).app()
+    with serve_app(app) as url, open_tab(chromium, f"{url}/ui/requirements") as tab:
+        expect(tab.page.locator("[data-label='Processing element']")).to_have_text(["0", "1", "2", "10"])

@@ -5,12 +5,14 @@ The tests are in one module because they share one demo, which is expensive to s
 """
 
 import html
+import io
 import json
 import os
 import re
 import shutil
 import time
 from collections.abc import Iterator
+from contextlib import redirect_stdout
 from datetime import datetime, timedelta
 from itertools import count
 from pathlib import Path
@@ -413,11 +415,11 @@ TOO_LARGE = DEPLOYMENT.replace("meilisearch", "large").replace("10m", "8")
 #: A manifest, the selected namespace, and a part of the answer.
 MANIFESTS = {
     "anchor": (DEPLOYMENT, "", "Yes: the release fits"),
-    "namespace": (DEPLOYMENT, "platform", "Risky: platform/"),
+    "namespace": (DEPLOYMENT, "platform", "Risky: platform/meilisearch"),
     "no kind": (TOO_LARGE.replace("kind: Deployment\n", ""), "", "no kind"),
     "indent": (DEPLOYMENT.replace("  selector", " selector"), "", "line 6"),
     "tab": (DEPLOYMENT.replace("  replicas", "\treplicas"), "", "line 5"),
-    "template": (DEPLOYMENT.replace("replicas: 1", "replicas: {{ .Values.replicas }}"), "", "line 5"),
+    "template": (DEPLOYMENT.replace("replicas: 1", "replicas: {{ .Values.replicas }}"), "", "helm template"),
     "no containers": (TOO_LARGE.replace("containers", "container"), "", "containers is missing"),
     "operator": (
         f"{DEPLOYMENT}---\n{{apiVersion: db.example/v1, kind: Store}}",
@@ -444,6 +446,20 @@ def test_the_form_answers_as_the_command_does(
     main(["--config", str(demo.directory / "colocate.toml"), "recommend", *options])
     printed = " ".join(" ".join(capsys.readouterr()).split())
     assert answer.inner_text().removeprefix("Manifest") in printed
+
+
+def test_the_page_and_the_command_use_the_same_words_for_users_manifests(demo: Demo, external_inputs: Path) -> None:
+    files = sorted((external_inputs / "cases" / "manifests").glob("*.yaml"))
+    assert files
+    for file in files:
+        url = f"{demo.url}/v1/pages/recommendations?cluster=services"
+        page = httpx.post(url, content=file.read_bytes(), timeout=60).raise_for_status().text
+        answer = html.unescape(re.sub("<[^>]+>", " ", page.partition("<details")[0]))
+        options = ["--cluster=services", f"--file={file}"]
+        with redirect_stdout(io.StringIO()) as printed:
+            main(["--config", str(demo.directory / "colocate.toml"), "recommend", *options])
+        # The terminal wraps the cells of its table, which changes the order of the words.
+        assert sorted(re.findall(r"\w+", answer)) == sorted(re.findall(r"\w+", printed.getvalue())), file.name
 
 
 def open_range(demo: Demo, tab: BrowserTab, path: str, start: datetime, seconds: float) -> None:
@@ -473,6 +489,28 @@ def test_a_range_before_a_fix_has_the_current_state(demo: Demo, tab: BrowserTab)
     for seconds in (300, 3600):
         open_range(demo, tab, path, read_end(demo, "after-fix") - timedelta(minutes=9), seconds)
         expect(tab.page.locator(".entry")).to_have_text([re.compile("Solvedbatch/archiver.*Fixed since.*Proof")])
+
+
+def test_a_range_after_a_fix_does_not_blame_its_rollout(demo: Demo, tab: BrowserTab) -> None:
+    start = read_end(demo, "after-fix") - timedelta(minutes=2)
+    open_range(demo, tab, "workload?cluster=after-fix&name=platform/query", start, 180)
+    expect(tab.page.locator("#why")).to_contain_text("a rollout at")
+    assert [text for text in tab.page.locator(".entry").all_inner_texts() if "rollout" in text] == []
+
+
+def test_an_answer_starts_from_the_usual_latency_of_its_card(demo: Demo, tab: BrowserTab) -> None:
+    tab.page.goto(f"{demo.url}/ui/workload?cluster=before-fix&name=platform/query&since=6h")
+    [usual] = re.findall(r"([\d.]+) → ", tab.page.inner_text(".entry .sentence"))
+    expect(tab.page.locator("#why")).to_contain_text(f"against the usual {usual} ms")
+
+
+def test_a_range_with_a_part_of_a_problem_says_why_its_figures_differ(demo: Demo, tab: BrowserTab) -> None:
+    end = read_end(demo, "services")
+    # The short range has harm before and after it, so it cuts a problem wherever the hour begins.
+    for minutes_ago, seconds, notes in ((12, 540, 1), (120, 9000, 0)):
+        start = end - timedelta(minutes=minutes_ago)
+        open_range(demo, tab, f"workload?cluster=services&name={VICTIM}", start, seconds)
+        expect(tab.page.locator("#why").get_by_text("extends beyond the range")).to_have_count(notes)
 
 
 def test_a_short_range_gives_no_advice_for_harm_that_it_does_not_show(demo: Demo, tab: BrowserTab) -> None:

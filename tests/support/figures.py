@@ -7,6 +7,7 @@ import html
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
+from datetime import timedelta
 from pathlib import Path
 from typing import NamedTuple
 
@@ -21,11 +22,14 @@ from diagnosis.team_access.namespaces import Namespace, identify_for_victim, map
 from featurestore.records.findings import Finding, Findings
 from interference.registry.snapshot_file import load_snapshot
 from pipeline.formats import format_duration, format_duration_change
+from pipeline.records import Period
 
 #: Both contain the whole of each recording.
 RANGES = ("6h", "7d")
 #: "9.8 → 24 ms", unless it is a fact about CPU time, waiting or single replicas.
 _ARROW = re.compile(r"(?<!request )(?<!slow \()(?<![\d.,])[\d.,]+(?: [µm]?s)? → [\d.,]+ [µm]?s\b(?! per)")
+_STORY_ARROW = re.compile(r"slowed down \(([^()]+ → [^()]+)\)")
+_STORY_LABEL = "These are the latencies of this one incident"
 _BEFORE_FIX = re.compile(r"took ([\d.,]+ [µm]?s) before the change")
 _DELAY_CELL = re.compile(r'name=(\w{16})"[^>]*>[^<]*</a></td><td[^>]*"Total delay"><span>([^<]+)')
 
@@ -127,6 +131,18 @@ class FigureCollector:
                 caused = [each for each in self._listed.findings if each.aggressor == victim]
                 page = self._get("/v1/pages/workload", {**scope, "name": victim})
                 self._check_text(page, report, report.all_causes + caused, f"the page of {victim} {scope}")
+                self._check_answer(page, report, f"the page of {victim} {scope}")
+
+    def _check_answer(self, page: str, report: Findings, source: str) -> None:
+        """Check that the cards start from the usual latency of the answer above them, or that it says why not."""
+        if not (report.breakdown and report.breakdown.usual_latency_s):
+            return
+        usual = format_duration(report.breakdown.usual_latency_s)
+        ids = {name for problem in report.problems for name in problem.findings}
+        times = [each.worst_times for each in report.all_causes if each.id in ids and each.worst_times]
+        others = {format_duration(each.latency_s[0]) for each in times if each.latency_s} - {usual}
+        if bool(others) != (f"The usual {usual} is that of all requests" in page):
+            self.faults.append(f"{source} has a usual latency of {usual}, and its cards {others or 'too'}")
 
     def _read_teams(self, namespaces: list[str]) -> None:
         snapshot = load_snapshot(self._directory / "colocation.snapshot")
@@ -138,6 +154,12 @@ class FigureCollector:
             for finding in selection.read_findings(with_neighbours=False).all_causes:
                 if finding.id in by_team_id and namespace.owns(finding.victim):
                     self._record_harm(by_team_id[finding.id], finding, f"the view of the team {name}")
+            # A proof is the same in a range that has none of the harm.
+            later = Period(self._listed.until + timedelta(hours=2), self._listed.until + timedelta(hours=3))
+            selection = build_selection(snapshot, self._cluster, namespace, later, is_restricted=True)
+            for finding in selection.read_findings(with_neighbours=False).all_causes:
+                if finding.id in by_team_id and namespace.owns(finding.victim):
+                    self._record_proof(by_team_id[finding.id], finding, f"a later range of the team {name}")
 
     def _read_alerts(self) -> None:
         snapshot = load_snapshot(self._directory / "colocation.snapshot")
@@ -151,6 +173,9 @@ class FigureCollector:
                     self._check_text(summary, self._listed, [finding], "an alert")
                     if not (_ARROW.search(summary) or finding.harm.is_disruptive):
                         self.faults.append(f"an alert has no size: {summary}")
+                    page = self._get("/v1/pages/problem", {"name": sample.labels["finding"]})
+                    if missing := [arrow for arrow in _ARROW.findall(summary) if arrow not in page]:
+                        self.faults.append(f"the page behind an alert lacks {missing}: {summary}")
 
     def _record(self, finding: Finding, figures: Mapping[str, str], field: str, output: str) -> None:
         problem = next(each for each in self._listed.problems if finding.id in each.findings)
@@ -168,6 +193,17 @@ class FigureCollector:
         if times and times.seconds:
             figures["duration"] = format_duration(times.seconds)
         self._record(listed, figures, f"the headline {name}{part}", output)
+        self._record_proof(listed, finding, output)
+
+    def _record_proof(self, listed: Finding, finding: Finding, output: str) -> None:
+        """The levels of the test are its own figures. `_check_text` finds them if a text gives one as the harm."""
+        name = listed.id[:4]
+        figures = {}
+        if relief := finding.proof and finding.proof.find_relief(finding.victim):
+            figures[f"levels of the test {name}"] = f"{relief.before.value:.4g} and {relief.after.value:.4g}"
+        if finding.receipt and (before := _BEFORE_FIX.search(finding.receipt.description)):
+            figures[f"latency in the receipt {name}"] = before[1]
+        self._record(listed, figures, "the proof", output)
 
     def _record_report(self, report: Findings, output: str) -> None:
         """Record the JSON's figures. A part of a problem, such as one of many incidents, has its own latencies."""
@@ -204,8 +240,16 @@ class FigureCollector:
         plain = " ".join(html.unescape(re.sub(r"<[a-z/][^>]*>", " ", text)).split())
         plain = plain.replace('"8 → 28 ms for', "")  # The example in the help text.
         self.faults += [f"{source} lacks the title: {title}" for title in titles or () if title not in plain]
-        unknown = set(_ARROW.findall(plain)).difference(_list_arrows(report, findings))
+        arrows = set(_list_arrows(findings))
+        unknown = set(_ARROW.findall(_STORY_ARROW.sub("", plain))) - arrows
+        of_stories = set(_STORY_ARROW.findall(plain)).difference(arrows, _list_arrows(self._listed.all_causes))
+        unknown |= of_stories.difference(_list_story_arrows(report))
         self.faults += [f"{source} has {arrow}, which the JSON lacks" for arrow in sorted(unknown)]
+        if of_stories and _STORY_LABEL not in plain:
+            self.faults.append(f"{source} does not say why a story has {sorted(of_stories)}")
+        slowed = {format_duration(each.harm.latency_s) for each in self._listed.all_causes if each.harm.latency_s}
+        for latency in sorted(set(_BEFORE_FIX.findall(plain)) - slowed):
+            self.faults.append(f"{source} has {latency} before a change, which no finding has")
 
 
 def _format_latencies(usual_s: float, slowed_s: float | None) -> dict[str, str]:
@@ -213,13 +257,14 @@ def _format_latencies(usual_s: float, slowed_s: float | None) -> dict[str, str]:
     return {name: format_duration(seconds) for name, seconds in latencies.items() if seconds is not None}
 
 
-def _list_arrows(report: Findings, findings: list[Finding]) -> Iterator[str]:
-    victims = {finding.victim for finding in findings}
+def _list_arrows(findings: list[Finding]) -> Iterator[str]:
     for finding in findings:
         if finding.worst_times and finding.worst_times.latency_s:
             yield format_duration_change(*finding.worst_times.latency_s)
         if finding.harm.usual_latency_s and finding.harm.latency_s:
             yield format_duration_change(finding.harm.usual_latency_s, finding.harm.latency_s)
+
+
+def _list_story_arrows(report: Findings) -> Iterator[str]:
     for incident in report.incidents:
-        if any(victim.workload in victims for victim in incident.victims):
-            yield from (format_duration_change(*each.latency_s) for each in incident.victims if each.latency_s)
+        yield from (format_duration_change(*each.latency_s) for each in incident.victims if each.latency_s)

@@ -27,6 +27,7 @@ SYSTEMS: Final = {
     ),
     "usage": "Prometheus",
     "windows": "Prometheus",
+    "calls": "Prometheus",
     "activations": "OpenWhisk",
 }
 _STORE_TIMEOUT: Final = timedelta(seconds=1)

@@ -6,6 +6,7 @@ from xml.etree.ElementTree import Element
 from colocation_advisor.report.incidents import (
     HARM_NAMES,
     describe_repeats,
+    explain_figures,
     name_cause,
     tell_incident,
 )
@@ -34,10 +35,10 @@ _HEADERS = ("When", "Node", "Resource", "Culprit or cause", "Victim", "Harm")
 def render_story(context: Context, incident: Incident) -> Element:
     """Tell and draw one incident."""
     names = omit_kinds({*incident.workloads, *context.names})
-    story = element("p", "", " ".join(tell_incident(incident, names)))
+    sentences = [*tell_incident(incident, names), *explain_figures(incident, context.findings)]
     return panel(
         f"The incident of {format_time(incident.start, context.findings.until)}",
-        story,
+        element("p", "", " ".join(sentences)),
         render_incident(context, incident) if incident.plot else note("No chart was kept for this incident."),
     )
 

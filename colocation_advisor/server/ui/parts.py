@@ -25,7 +25,7 @@ from colocation_advisor.server.ui.listing import (
 from diagnosis.findings.node_map import read_node_map, read_node_memory
 from diagnosis.problems.grouping import list_problems
 from diagnosis.problems.measured_range import add_time_before
-from diagnosis.problems.titles import describe_effect, name_cause
+from diagnosis.problems.titles import describe_part, name_cause
 from featurestore.records.finding_parts import Action, Severity
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.risks import Risk
@@ -156,7 +156,7 @@ def list_findings(context: Context, title: str, findings: Sequence[Finding]) -> 
         if subject.aggressor:
             cause = workload_cell(context, subject.aggressor)
         link = ("problem", {"name": finding.id}) if context.has_page(finding) else None
-        harm = Cell(describe_effect(finding), position, link)
+        harm = Cell(describe_part(finding), position, link)
         rows.append([workload_cell(context, finding.victim), cause, harm, *_describe_state(context, finding)])
     source = "Culprit" if all(finding.subject.aggressor for finding in findings) else "Culprit or cause"
     headers = ("Victim", source, "Harm", "#Total delay", "#Last seen", "Severity", "State")

@@ -21,7 +21,8 @@ from diagnosis.findings.ranking import Evidence, build_findings
 from diagnosis.incidents.history.loss import tabulate_loss
 from diagnosis.problems.grouping import add_problems, list_problems
 from diagnosis.problems.published import judge_evidence
-from featurestore.records.causes import IncidentCause
+from diagnosis.problems.titles import name_cause
+from featurestore.records.causes import Cause, IncidentCause
 from featurestore.records.finding_parts import (
     Action,
     ActionKind,
@@ -33,9 +34,11 @@ from featurestore.records.finding_parts import (
     FindingState,
     Harm,
     Severity,
+    WorstTimes,
 )
 from featurestore.records.findings import (
     CpuLimit,
+    Dependency,
     Findings,
     NoisyNeighbour,
     NotAssessed,
@@ -43,7 +46,17 @@ from featurestore.records.findings import (
     WorkOutsidePods,
 )
 from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentVictim, SharedResource
-from featurestore.records.proofs import ChangeKind, FixVerdict, KnownChange, Level, Proof, Receipt, Relief
+from featurestore.records.proofs import (
+    ChangeKind,
+    FixVerdict,
+    KnownChange,
+    Level,
+    Promise,
+    Proof,
+    Receipt,
+    Relief,
+    write_receipt,
+)
 from featurestore.records.verdicts import Signal
 from featurestore.schemas import NODE_CAUSES
 from pipeline.records import Period
@@ -172,8 +185,8 @@ def test_an_action_begins_with_its_change_and_risk_and_folds_the_rest() -> None:
     assert undo.blocks[-1].text == "kubectl undo"
 
 
-def test_a_solved_slowdown_whose_harm_is_before_the_period_quotes_its_proof() -> None:
-    receipt = Receipt(UNTIL, "The victim took 27 → 12 ms.")
+def test_a_solved_slowdown_whose_harm_is_before_the_period_has_only_the_figures_of_its_receipt() -> None:
+    receipt = Receipt(UNTIL, "The victim took 26 → 12 ms.")
     levels = [Level(workload=SLOW.victim, signal=Signal.LATENCY, value=each, usual=0.01) for each in (0.027, 0.012)]
     change = KnownChange(kind=ChangeKind.SETTINGS, at=UNTIL)
     proof = Proof(change=change, verdict=FixVerdict.FIXED, reason="", reliefs=[Relief(*levels)])
@@ -182,7 +195,47 @@ def test_a_solved_slowdown_whose_harm_is_before_the_period_quotes_its_proof() ->
         SLOW, harm=harm, slowdown=1.0, state=FindingState.FIXED, needs_action=False, receipt=receipt, proof=proof
     )
     page = render_report(report(findings=[solved]), {}, "")
-    assert "27 ms of latency before the fix" in page
+    assert ("took 26 → 12 ms" in page, "27 ms" in page) == (True, False)
+
+
+def test_a_proof_quotes_the_slowed_latency_of_each_finding_and_names_the_new_usual_one() -> None:
+    def relieve(workload: str, before_s: float, after_s: float) -> Relief:
+        level = Level(workload=workload, signal=Signal.LATENCY, value=before_s, usual=0.01)
+        return Relief(level, replace(level, value=after_s, usual=0.02))
+
+    proof = Proof(
+        change=KnownChange(kind=ChangeKind.SETTINGS, at=UNTIL),
+        verdict=FixVerdict.FIXED,
+        reason="",
+        promise=Promise("Raise the request.", 0.9),
+        reliefs=[relieve("web", 0.092, 0.022), relieve("front", 0.095, 0.02)],
+    )
+    harm = Harm(request_s=9, usual_latency_s=0.01, latency_s=0.077)
+    solved = {"state": FindingState.FIXED, "needs_action": False}
+    pair = replace(SLOW, harm=harm, proof=proof, receipt=write_receipt(proof, "web", harm.latency_s), **solved)
+    caller = Dependency(
+        victim="front", path=["front", "web"], origin_id=pair.id, harm=replace(harm, latency_s=0.081), **solved
+    )
+    findings = report(findings=[pair], other_causes=[replace(caller, linked_id=pair.id, part_of=pair.problem_id)])
+    text = " ".join(render_summary(findings).split())
+    assert re.findall(r"took (\d+) ms before", text) == ["77", "81"]
+    assert "+10 % remains, against 20 ms" in text
+
+
+def test_a_warning_for_slow_requests_is_not_called_info() -> None:
+    times = WorstTimes(seconds=60, latency_s=None, remark="only info, because its latency did not rise")
+    harm = Harm(request_s=0, wait_s=3)
+    pair = replace(SLOW, harm=harm, impact=0.5, worst_times=times, slow_request_shares=(0.001, 0.016))
+    [problem] = report(findings=[pair]).problems
+    assert problem.title.endswith("(a warning, because slow requests rose: 0.1 → 1.6 %).")
+
+
+def test_calls_to_one_callee_name_their_cause() -> None:
+    calls = Dependency(victim="front", path=["front", "db"], origin_id="")
+    findings = [calls, replace(calls, origin_cause=Cause.NEIGHBOUR, culprit="hog")]
+    findings.append(replace(calls, origin_cause=Cause.CROWDING))
+    causes = [name_cause(finding, {"db": "db", "hog": "hog"}) for finding in findings]
+    assert causes == ["calls to db", "calls to db (hog)", "calls to db (a busy cluster)"]
 
 
 @pytest.mark.parametrize(("calm_s", "status"), [(0, "Still going on"), (30, "Not fixed")])

@@ -16,7 +16,7 @@ from diagnosis.place.dependencies import link_dependencies
 from diagnosis.place.service_rows import measure_services
 from diagnosis.problems.breakdown import explain_range
 from diagnosis.problems.grouping import add_problems, join_findings
-from diagnosis.problems.measured_range import RangeHistory, read_range_history
+from diagnosis.problems.measured_range import MeasuredRange, RangeHistory, read_range_history
 from featurestore.arrow_conversion import from_frame
 from featurestore.records.finding_parts import Action, Breakdown
 from featurestore.records.findings import Findings, NoisyNeighbour
@@ -283,3 +283,15 @@ def test_an_answer_says_that_only_the_mix_of_requests_changed() -> None:
     assert not list_findings(history).problems
     assert (answer.mean_latency_s, answer.main_cause) == (pytest.approx(0.02), None)
     assert "mix of requests changed, so the mean of all requests rose from 20 ms to 60 ms" in answer.summary
+
+
+@pytest.mark.parametrize(
+    ("slow_ms", "listed_ms", "usual_ms"), [(60, 19, 19), (60, 17, 20), (24, 19, 20), (20, 19, 20)]
+)
+def test_the_lists_usual_latency_is_adopted_unless_it_would_change_the_answer(slow_ms, listed_ms, usual_ms) -> None:
+    history = build_history([pod(API, step(20, slow_ms))], [call(API, FRONT, step(10, 10))])
+    measured = MeasuredRange(history, API, RANGE, Findings(), to_loss_table(pd.DataFrame()))
+    assert measured.adopt_usual(listed_ms / 1000) == pytest.approx(usual_ms / 20)
+    assert measured.usual_s == pytest.approx(usual_ms / 1000)
+    if measured.table:
+        assert sum(each.usual_s for each in measured.table.steps) == pytest.approx(measured.usual_s)

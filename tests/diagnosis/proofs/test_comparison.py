@@ -116,7 +116,7 @@ def test_the_promise_and_the_result_outlive_a_change_that_has_left_most_of_the_h
     assert failed.findings[0].state == "partly_fixed"
     [card] = outline_problems(failed, shorten_names(failed), list_problems(failed, failed.findings))
     assert 'Promised: 50 % less harm, for "Set a CPU limit of 500m".' in card.status
-    assert "25 % less delay; shop/web took 100 ms before the change and 85 ms after it" in card.status
+    assert "25 % less delay; shop/web took 85 ms under the same load" in card.status
 
     worse = replace(
         failed.findings[0], victim="shop/deployment/cart", proof=None, impact=9.0, severity=Severity.CRITICAL
