@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from diagnosis.harm.usual_level import UsualLevel
+from diagnosis.harm.usual_level import UsualLevel, flag_bursts
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.arrow_conversion import (
     factorize,
@@ -256,8 +256,17 @@ class Traffic:
     def usual_level(self) -> UsualLevel:
         """Its usual state. Without a latency, harm shows as time spent waiting."""
         if self.requests.any():
-            return UsualLevel(self.latency_s, self.requests)
+            return UsualLevel(self.latency_s, self.requests, self._flag_replica_bursts)
         return UsualLevel(self.cpu_s + self.wait_s, self.cpu_s if self.cpu_s.any() else self.pod_s)
+
+    def _flag_replica_bursts(self) -> Mask:
+        """Flag the minutes in which the latency of any one pod had a burst."""
+        pod = to_codes(self.windows["pod"], unique_strings(self.windows["pod"])).astype(np.int64)
+        order = np.lexsort((self.starts, pod))
+        hour = pod * len(self.clock.hours) + (self.starts // 60_000_000 - self.clock.first) // MINUTES_PER_HOUR
+        is_burst = np.zeros(len(order))
+        _, is_burst[order] = flag_bursts(self.read("latency_sum_s")[order], self.row_requests[order], hour[order])
+        return self.sum(is_burst) > 0
 
     @cached_property
     def usual_s(self) -> Floats:

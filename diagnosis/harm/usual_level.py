@@ -6,13 +6,14 @@ of large harm, so a long slowdown does not become the usual state until it has l
 own series are read.
 """
 
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Final
 
 import numpy as np
 import pandas as pd
 
-from featurestore.array_types import Floats, Mask
+from featurestore.array_types import Floats, Ints, Mask
 from featurestore.numeric.minutes import MINUTES_PER_HOUR
 from featurestore.records.hourly_loss import DAY
 from featurestore.records.impact import IMPACT
@@ -37,18 +38,22 @@ class UsualLevel:
     Args:
         total: The measurement that shows harm, such as the time of all requests.
         count: What it is proportional to, such as the number of requests.
+        confirm_bursts: Flags the minutes in which a single replica had a burst. Bursts that take turns among the
+            replicas leave so few calm minutes that they look like noise in the sums.
 
     Attributes:
         is_calm: The minutes outside bursts and blocks of large harm.
         has_large_harm: The minutes of the blocks that were far above the usual level, counting their bursts.
     """
 
-    def __init__(self, total: Floats, count: Floats) -> None:
+    def __init__(self, total: Floats, count: Floats, confirm_bursts: Callable[[], Mask] | None = None) -> None:
         span = int(np.ptp(np.flatnonzero(count))) + 1 if count.any() else 0
         self._length = next((each for each in _BLOCK_LENGTHS if span >= _MIN_BLOCKS * each), 1)
         self._quantile = IMPACT.choose_quantile(timedelta(minutes=span))
         self._first_block = int(np.argmax(count > 0)) // self._length
-        is_burst = _flag_bursts(total, count)
+        is_high, is_burst = flag_bursts(total, count, np.arange(len(total)) // MINUTES_PER_HOUR)
+        if confirm_bursts and (is_high & ~is_burst).any():
+            is_burst |= is_high & confirm_bursts()
         means = self._average_blocks(total, count, ~is_burst)
         limit = IMPACT.large_factor * self._find_quantile(means, REACH, IMPACT.usual_quantile)
         self.is_calm: Mask = ~is_burst & ~np.repeat(means > limit, self._length)
@@ -77,15 +82,25 @@ class UsualLevel:
         return levels
 
 
-def _flag_bursts(total: Floats, count: Floats) -> Mask:
-    """Flag the minutes that are clearly above the calm quarter of their hour. A daily cycle is too slow for that."""
+def flag_bursts(total: Floats, count: Floats, hour: Ints) -> tuple[Mask, Mask]:
+    """Flag the values that are far above the calm quarter of their hour, and those of them that noise cannot explain.
+
+    A daily cycle is too slow for either.
+
+    Args:
+        total: A measurement, in time order within each hour.
+        count: What it is proportional to.
+        hour: The number of each value's hour. It must not fall, and differs between replicas.
+    """
     is_known = (total > 0) & (count > 0)
-    values = np.full(len(total), np.nan)
-    values[is_known] = np.log(total[is_known] / count[is_known])
-    steps = np.abs(np.diff(values[is_known]))
+    values = np.log(total[is_known] / count[is_known])
+    hour = hour[is_known]
+    steps = np.abs(np.diff(values))
     steps = steps[steps > 1e-9]  # The minutes of one window have the same value.
     noise = np.quantile(steps, 0.25) / _QUARTILE_OF_STEPS if len(steps) >= _MIN_BLOCKS else 0.0
-    hours = np.sort(values.reshape(-1, MINUTES_PER_HOUR))
-    position = (IMPACT.usual_quantile * np.isfinite(hours).sum(axis=1)).astype(np.int64)
-    calm = np.repeat(hours[np.arange(len(hours)), position], MINUTES_PER_HOUR)
-    return np.asarray(values > calm + max(np.log1p(IMPACT.own_cause), _BURST_SDS * noise))
+    first, stop = (np.searchsorted(hour, hour, side) for side in ("left", "right"))
+    position = first + (IMPACT.usual_quantile * (stop - first)).astype(np.int64)
+    rise = np.zeros(len(total))
+    rise[is_known] = values - values[np.lexsort((values, hour))][position]
+    is_high = rise > np.log1p(IMPACT.own_cause)
+    return is_high, is_high & (rise > _BURST_SDS * noise)
