@@ -1,7 +1,7 @@
 """Find the rollouts that made a service slower.
 
-Each window of the new revision is matched with the most similar windows of the old one (nearest-neighbour matching
-with calipers; Cochran and Rubin, Sankhya A 35 (1973) 417). Its *rise* is the difference of their log latencies.
+The windows of the old revision are the quiet times of `expect_quiet`. The *rise* of a new window is its log latency
+less the one expected from them. Only windows are *comparable* whose conditions both revisions have met.
 """
 
 import math
@@ -14,14 +14,15 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
-import scipy
 
 from diagnosis.harm.traffic import group_rows
+from featurestore.array_types import Mask
 from featurestore.arrow_conversion import to_floats, to_frame, to_micros
 from featurestore.numeric.latency import is_plausible_latency
 from featurestore.records.finding_parts import SlowRevision
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
 from interference.windows.claims import ClaimedTime, mark_windows
+from interference.windows.panel.quiet_times import VictimRows, expect_quiet
 from pipeline.objects.revisions import Rollout, list_rollouts
 from pipeline.objects.workloads import is_batch, read_template_hash
 
@@ -32,14 +33,14 @@ _MIN_COMPARED_S: Final = 900
 #: The typical rise must reach the first value. Each node, each part of the time and each hour must reach the second.
 _MIN_RISE: Final = math.log(1.15)
 _CLEAR_RISE: Final = math.log(1.1)
-#: Two windows are comparable if no column differs by more than this.
-_CALIPERS: Final = {"log_pod_rate": 0.2, "log_total_rate": 0.2, "neighbour_load": 0.15, "waiting": 0.05}
-_MATCHES: Final = 5
+#: The conditions, and how far each may lie outside the range that `_MIN_COMPARABLE` of the other windows reach.
+_TOLERANCES: Final = {"log_pod_rate": 0.1, "log_total_rate": 0.1, "neighbour_load": 0.15, "waiting": 0.05}
+_MIN_COMPARABLE: Final = 5
 #: Without a node that ran both revisions, it takes this many nodes to rule out that the new ones are slower.
 _MIN_NEW_NODES: Final = 3
 #: This share of the other services may slow down at the same time by chance.
 _CHANCE_SHARE: Final = 0.02
-#: The size of a node whose capacity is unknown. A small one makes the matching strict.
+#: The size of a node whose capacity is unknown. A small one makes the comparison strict.
 _ASSUMED_CORES: Final = 2.0
 #: A pod that needs more CPU time has more of the first kinds of waiting, even next to the same neighbours.
 _CPU_WAITS: Final = ["cpu_pressure", "throttled_ratio"]
@@ -157,7 +158,7 @@ def _has_step(rows: pd.DataFrame, rollout: Rollout) -> bool:
 
 
 def _describe_conditions(windows: pa.Table, workload: str) -> pd.DataFrame:
-    """Return a workload's windows outside incidents, with the columns of `_CALIPERS`."""
+    """Return a workload's windows outside incidents, with the columns of `_TOLERANCES`."""
     is_own = pc.field("workload") == workload
     rows = _read_latencies(windows.filter(is_own))
     place = ["time", "node"]
@@ -171,7 +172,7 @@ def _describe_conditions(windows: pa.Table, workload: str) -> pd.DataFrame:
     rows["waiting"] = rows[_CPU_WAITS + _OTHER_WAITS].sum(axis=1)
     if CLAIM_COLUMN in rows:
         rows = rows[rows[CLAIM_COLUMN] & Claim.INCIDENT.value == 0]
-    return rows[rows[list(_CALIPERS)].abs().lt(np.inf).all(axis=1)]
+    return rows[rows[list(_TOLERANCES)].abs().lt(np.inf).all(axis=1)]
 
 
 class _Comparison(NamedTuple):
@@ -201,7 +202,7 @@ def _compare_revisions(rows: pd.DataFrame, rollout: Rollout) -> _Comparison | No
 
 def _compare_windows(old: pd.DataFrame, new: pd.DataFrame) -> _Comparison | None:
     """Return None unless the new revision is clearly slower, and stays slower or keeps needing more CPU time."""
-    new = _match_windows(old, new)
+    new = _add_rise(old, new)
     if min(part.groupby("start_s")["seconds"].max().sum() for part in (old, new)) < _MIN_COMPARED_S:
         return None
     if not _is_slower_on_most_nodes(old, new):
@@ -213,23 +214,42 @@ def _compare_windows(old: pd.DataFrame, new: pd.DataFrame) -> _Comparison | None
     return _Comparison(old_s, new_s, needs_more_cpu) if needs_more_cpu or _is_lasting(new) else None
 
 
-def _match_windows(old: pd.DataFrame, new: pd.DataFrame, column: str = "log_latency") -> pd.DataFrame:
-    """Return the new windows that have a match, with the `rise` of a column."""
-    rises = [_measure_rise(old, on_node, column) for _, on_node in new.groupby("node")]
+def _add_rise(old: pd.DataFrame, new: pd.DataFrame, column: str = "log_latency") -> pd.DataFrame:
+    """Return the new windows that can be compared, with the `rise` of a column."""
+    old, new = (rows.dropna(subset=column).fillna({"node_type": ""}) for rows in (old, new))
+    new = new[new["node"].isin(old["node"]) | new["node_type"].ne("")]
+    rises = [_measure_rise(old[old["node_type"] == name], part, column) for name, part in new.groupby("node_type")]
     return new.assign(rise=pd.concat(rises) if rises else np.nan).dropna(subset="rise")
 
 
 def _measure_rise(old: pd.DataFrame, new: pd.DataFrame, column: str) -> "pd.Series[float]":
-    """Match one node's windows with old ones on the same node or else node type. Those without a match get NaN."""
-    node, node_type = new[["node", "node_type"]].iloc[0]
-    candidates = old[old["node"] == node]
-    if candidates.empty and node_type:
-        candidates = old[old["node_type"] == node_type]
-    known, wanted = (rows[list(_CALIPERS)].to_numpy(float) / list(_CALIPERS.values()) for rows in (candidates, new))
-    # For a missing match, the tree returns the position after its last point.
-    _, matches = scipy.spatial.KDTree(known).query(wanted, _MATCHES, p=np.inf, distance_upper_bound=1.0)
-    matched = np.append(candidates[column], np.nan)[matches]
-    return pd.Series(new[column].to_numpy() - np.median(matched, axis=1), new.index)
+    """Return how far the comparable new windows of one node type are above what the old ones predict."""
+    new = _select_comparable(new, old)
+    old = _select_comparable(old, new)
+    rows = pd.concat([old, new])
+    is_old = np.arange(len(rows)) < len(old)
+    values = np.exp(rows[column].to_numpy(float))
+    index = VictimRows.by_node(rows["node"].to_numpy(str))
+    conditions = rows[list(_TOLERANCES)].to_numpy(float)
+    expected = expect_quiet(index, values, np.ones(len(rows)), conditions, is_old, is_local=False)
+    if expected is None:
+        return pd.Series(np.nan, new.index)
+    rise = np.log(values / expected.total)
+    # The expectation is a mean, which a few slow windows raise above the typical one.
+    return pd.Series(rise[~is_old] - np.median(rise[is_old]), new.index)
+
+
+def _select_comparable(rows: pd.DataFrame, others: pd.DataFrame) -> pd.DataFrame:
+    """Return the rows whose conditions lie within the range that several of the others reach."""
+    if len(others) < _MIN_COMPARABLE:
+        return rows[:0]
+    reached = np.sort(others[list(_TOLERANCES)].to_numpy(float), axis=0)
+    tolerances = np.array(list(_TOLERANCES.values()))
+    lowest = reached[_MIN_COMPARABLE - 1] - tolerances
+    highest = reached[-_MIN_COMPARABLE] + tolerances
+    conditions = rows[list(_TOLERANCES)].to_numpy(float)
+    is_inside: Mask = ((conditions >= lowest) & (conditions <= highest)).all(axis=1)
+    return rows[is_inside]
 
 
 def _is_slower_on_most_nodes(old: pd.DataFrame, new: pd.DataFrame) -> bool:
@@ -256,8 +276,8 @@ def _is_lasting(new: pd.DataFrame) -> bool:
 def _measure_added_cpu(old: pd.DataFrame, new: pd.DataFrame) -> float:
     """Return the CPU seconds that the new revision adds to a request, or 0 unless the rise is clear and lasting."""
     old, new = (rows.assign(log_cores=np.log(rows["cpu_cores"].where(rows["cpu_cores"] > 0))) for rows in (old, new))
-    new = _match_windows(old, new, "log_cores")
-    new["rise"] -= _CALIPERS["log_pod_rate"]  # A match can have that much less traffic.
+    new = _add_rise(old, new, "log_cores")
+    new["rise"] -= _TOLERANCES["log_pod_rate"]  # The old revision can have had that much less traffic.
     added_cores = new["cpu_cores"] * (1 - np.exp(-new["rise"]))
     added_cpu_s = added_cores / np.exp(new["log_pod_rate"])
     return float(added_cpu_s.median()) if _is_lasting(new) else 0.0
@@ -306,11 +326,12 @@ class _Others:
         rows = _describe_conditions(self.windows, workload)
         before = rows[rows["start_s"] < since_s]
         after = rows[rows["start_s"] >= since_s]
-        matched = _match_windows(before, after)
-        if len(matched) >= _MATCHES:
-            return bool(matched["rise"].median() < min_rise)
+        compared = _add_rise(before, after)
+        if len(compared) >= _MIN_COMPARABLE:
+            return bool(compared["rise"].median() < min_rise)
         was_in_incidents = 2 * len(after) < (all_rows["start_s"] >= since_s).sum()
-        return bool(was_in_incidents or after["waiting"].median() > before["waiting"].median() + _CALIPERS["waiting"])
+        added_waiting = after["waiting"].median() - before["waiting"].median()
+        return bool(was_in_incidents or added_waiting > _TOLERANCES["waiting"])
 
 
 def _find_end(rows: pd.DataFrame, rollout: Rollout, rollouts: Sequence[Rollout], slow_s: float) -> float:

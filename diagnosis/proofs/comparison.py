@@ -1,9 +1,9 @@
 """The one test of a fix: compare the measured harm before and after a change, while the trigger is present.
 
-The harm is the rise above the windows without the trigger, on the same side of the change. A finding is fixed if at
-most a third of it remains, and surely at most half. The latency must also have fallen towards the usual level before
-the change. Kills, failures, and harm that no window shows must not occur again at all. Arrays have one entry for each
-*step*, which is a time at which the victim has windows.
+The harm is the rise above what `expect_quiet` predicts from the windows without the trigger, on the same side of the
+change. A finding is fixed if at most a third of it remains, and surely at most half. The latency must also have
+fallen towards the usual level before the change. Kills, failures, and harm that no window shows must not occur again
+at all. Arrays have one entry for each *step*, which is a time at which the victim has windows.
 """
 
 import math
@@ -22,7 +22,7 @@ from diagnosis.harm.course import Course, Span
 from diagnosis.harm.traffic import Measurements, Traffic, share_of, sum_runs
 from diagnosis.proofs.changes import ROLLOUT, list_roles
 from featurestore.array_types import Floats, Ints, Mask
-from featurestore.arrow_conversion import to_codes, to_floats, to_mask, to_micros
+from featurestore.arrow_conversion import to_codes, to_floats, to_mask, to_micros, unique_strings
 from featurestore.microseconds import from_micros
 from featurestore.microseconds import to_micros as time_to_micros
 from featurestore.numeric.minutes import MinuteIndex
@@ -34,6 +34,7 @@ from featurestore.records.incidents import HarmKind, Incident, ResourceKind, Sha
 from featurestore.records.proofs import ChangeKind, FixVerdict, KnownChange, Level, Proof, Reference, Relief
 from featurestore.records.verdicts import Signal
 from featurestore.schemas import USAGE_COLUMNS, WINDOW_MIN_EFFECT
+from interference.windows.panel.quiet_times import VictimRows, expect_quiet
 
 #: At most this share of the harm remains after a fix, and surely at most `_RELAPSE`. A fix holds up to that share.
 _FIXED: Final = 1 / 3
@@ -452,10 +453,6 @@ class FixTest:
         if is_apart:
             compared = is_tested & ~self._is_confounded
             control &= ~is_tested
-        nodes = self._victim.windows["node"].filter(pa.array(compared)).unique().to_pylist()
-        on_same_nodes = control & self._flag_nodes(nodes)
-        if on_same_nodes.sum() >= MIN_WINDOWS:
-            control = on_same_nodes
         for signal in [earlier.signal] if earlier else self._list_signals():
             usual = earlier.usual if earlier else self._read_fitted_baseline(signal, compared)
             level = _measure(self.finding.victim, self._victim, signal, compared, control, usual)
@@ -560,15 +557,26 @@ def _read_signal(traffic: Traffic, signal: Signal) -> tuple[Floats, Floats]:
 def _measure(
     workload: str, traffic: Traffic, signal: Signal, compared: Mask, control: Mask, usual: float | None
 ) -> Level | None:
-    """Compare two sets of windows. If the `control` has too few, the `usual` value stands for it."""
-    total, weight = _read_signal(traffic, signal)
-    times = traffic.starts
-    value, calm = (estimate_mean(times[rows], total[rows], weight[rows]) for rows in (compared, control))
-    if calm:
-        usual = calm.value
-    if value is None or usual is None:
+    """Compare some windows with what the `control` predicts for them. If it has too few, with the `usual` value."""
+    rows = np.flatnonzero(compared | control)
+    total, weight = (values[rows] for values in _read_signal(traffic, signal))
+    times = traffic.starts[rows]
+    compared = compared[rows]
+    control = control[rows]
+    value = estimate_mean(times[compared], total[compared], weight[compared])
+    if value is None:
         return None
-    margin = math.hypot(value.margin, calm.margin if calm else 0.0)
+    nodes = traffic.windows["node"]
+    # The harm can reach the other replicas through a shared callee, so their windows at the same time excuse nothing.
+    index = VictimRows.by_node(to_codes(nodes, unique_strings(nodes))[rows])
+    margin = value.margin
+    if expected := expect_quiet(index, total, weight, np.zeros((len(rows), 0)), control, is_local=False):
+        residual = estimate_mean(times[control], (total - expected.total)[control], weight[control])
+        if residual:
+            usual = float(expected.total[compared].sum() / weight[compared].sum())
+            margin = math.hypot(margin, residual.margin)
+    if usual is None:
+        return None
     return Level(workload=workload, signal=signal, value=value.value, usual=usual, margin=margin)
 
 

@@ -1,5 +1,6 @@
-"""Compare a victim with its own quiet times, to count only loss that was observed.
+"""Compare a victim with its own quiet times, to estimate what it would have measured without a cause.
 
+The fits, the test of a fix and the comparison of revisions all use it, and each says which rows are quiet.
 The *expected* total of a row is what it would have been at a quiet time. For pod p in window t::
 
     expected = work * exp(covariates @ effects) * pod_p * common_t * local_(p, hour)
@@ -13,6 +14,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 import scipy
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
@@ -43,6 +45,13 @@ class VictimRows:
     n_hours: int
     minute: Ints
     window_minutes: int = 1
+
+    @classmethod
+    def by_node(cls, nodes: npt.ArrayLike) -> "VictimRows":
+        """Describe rows that are compared only by their node, whatever their pod and their time."""
+        _, node = np.unique(nodes, return_inverse=True)
+        zeros = np.zeros_like(node)
+        return cls(pod=node, window=np.arange(len(node)), hour=zeros, n_hours=1, minute=zeros)
 
     def sum_by_minute(self, values: Floats | Singles | Mask) -> Floats:
         """Return the sum of each minute, shape (n_hours, 60)."""
