@@ -159,7 +159,7 @@ def fit_cluster(
     signals = {code: _without_slow_nodes(panel, signal, slow_nodes) for code, signal in services.items()}
     pressures = {code: _without_slow_nodes(panel, signal, slow_nodes) for code, signal in pressures.items()}
 
-    victims = [_Victim(signals.get(code), first_fits.get(code), pressures.get(code)) for code in codes]
+    victims = [_VictimInputs(signals.get(code), first_fits.get(code), pressures.get(code)) for code in codes]
     results = {}
     for code, result in zip(codes, map_victims(partial(fitter.fit_final, shared), victims, n_rows), strict=True):
         results[code] = result
@@ -192,7 +192,7 @@ def fit_cluster(
     )
 
 
-class _Victim(NamedTuple):
+class _VictimInputs(NamedTuple):
     """The input of a workload's final fits. It has a latency with its first fit, pressure, or both."""
 
     latency: SignalRows | None
@@ -225,7 +225,7 @@ class _VictimFitter:
         design, overlaps = self._build_design(signal)
         return fit_window_victim(design, may_be_quiet=True), overlaps
 
-    def fit_final(self, shared: SharedSlowness, victim: _Victim) -> _FinalFits:
+    def fit_final(self, shared: SharedSlowness, victim: _VictimInputs) -> _FinalFits:
         fits = _FinalFits()
         latency, first_fit, pressure = victim
         if latency and first_fit:
