@@ -162,6 +162,8 @@ class ServiceRows:
                 part_s = part_s * self._flag_large()
             case _:
                 part_s = part_s * (traffic.clock.extend(cost_s) == 0)
+                if estimate and estimate.exits.any():  # An exit explains any delay after it, which may be only noise.
+                    part_s = part_s * ~traffic.usual_level.is_calm
         return np.asarray(part_s * (part_s >= MIN_SLOWDOWN * traffic.usual_s))
 
     def _select_inherited(self, origin: Origin, part_s: Floats) -> Floats:

@@ -57,6 +57,14 @@ def test_each_second_of_delay_has_one_cause(known: dict, expected: dict) -> None
     assert lost_s.to_dict() == pytest.approx(expected)
 
 
+@pytest.mark.parametrize(("factor", "expected"), [(1.15, {}), (2, {"neighbour": 24})])
+def test_a_kill_is_charged_with_a_burst_after_it_but_not_with_noise(factor: float, expected: dict) -> None:
+    kill = {"source": "incidents", "cause": "neighbour", "aggressor": "batch/job/sort", "resource": "memory"}
+    kill |= {"kills": 1.0, "last_seen": START + 3 * HOUR, "minutes": None}
+    lost_s = measure(range(180, 181), factor, kill)["request_s"].drop("traffic")
+    assert lost_s.to_dict() == pytest.approx(expected)
+
+
 def test_added_failures_belong_to_the_cause_of_the_delay() -> None:
     errors = measure(range(180, 210), 3, {"cause": "cpu_limit", "request_s": 1440.0}, failed=100)["errors"]
     assert errors.drop("traffic").to_dict() == pytest.approx({"cpu_limit": 30 * 200}, rel=0.01)
