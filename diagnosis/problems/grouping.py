@@ -82,6 +82,8 @@ def join_findings(
     joined = [_join_origin(each, by_id, felt) for each in joined]
     felt = [each for each in joined if each.id not in background and not (each.is_consequence or each.is_withdrawn)]
     leaders = _find_leaders(felt, findings)
+    callers = [each for each in joined if isinstance(each, Dependency) and each.linked_id in leaders]
+    leaders |= {each.id: leaders[each.linked_id] for each in callers}
     return replace(
         findings, other_causes=[replace(each, part_of=leaders.get(each.id, each.part_of)) for each in joined]
     )

@@ -168,3 +168,11 @@ def test_load_that_hurts_only_at_a_cpu_limit_belongs_to_that_problem(hours: tupl
 def test_a_problem_with_one_victim_fixed_and_another_harmed_is_partly_fixed() -> None:
     [problem] = group(replace(PAIR, state=FindingState.FIXED, needs_action=False), replace(PAIR, victim="db"))
     assert problem.state is FindingState.PARTLY_FIXED
+
+
+def test_a_caller_follows_the_load_that_joins_the_problem_of_a_limit() -> None:
+    limit = CpuLimit(victim=WEB, periods=during(1))
+    load = Crowding(victim=WEB, periods=during(1))
+    caller = Dependency(victim="front", path=["front", WEB], origin_id=load.id, linked_id=load.id)
+    [problem] = group(limit, load, caller)
+    assert set(problem.findings) == {limit.id, load.id, caller.id}
