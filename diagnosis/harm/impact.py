@@ -61,7 +61,7 @@ def rate_harm(findings: Sequence[Finding], loss: pa.Table, proofs: Mapping[str, 
             background[group.victim][group] = delay
         slowdown = delay.measure_slowdown(_date_fix(own, proofs))
         times = WorstTimes(
-            seconds=slowdown.seconds, latency_s=slowdown.latency_s, remark=_remark(own, delay, slowdown)
+            seconds=slowdown.seconds, latency_s=slowdown.latency_s, remark=_remark(own, delay, slowdown, level)
         )
         rating = Rating(float(delay.measure_impacts().max()), level, times, slowdown)
         for finding in own:
@@ -129,10 +129,10 @@ def _explain_information(findings: Sequence[Finding], delay: Delay, impact: floa
     return next((reason for reason, applies in reasons.items() if applies), "")
 
 
-def _remark(findings: Sequence[Finding], delay: Delay, slowdown: Slowdown) -> str:
+def _remark(findings: Sequence[Finding], delay: Delay, slowdown: Slowdown, level: Severity | None) -> str:
     """Return `WorstTimes.remark` for the delay of one group of findings."""
     impact = float(delay.measure_impacts().max())
-    reason = _explain_information(findings, delay, impact)
+    reason = _explain_information(findings, delay, impact) if level is Severity.INFO else ""
     if findings[0].has_consent:
         reason = "it has agreed to share its nodes"
     has_few_requests = not (delay.is_waiting or delay.usual.has_enough_requests)

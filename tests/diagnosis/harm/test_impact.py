@@ -129,6 +129,13 @@ def test_slow_requests_must_double_and_rise_by_a_percentage_point(shares, severi
     )
 
 
+def test_waiting_that_a_slow_tail_makes_a_warning_is_not_called_information() -> None:
+    loss = MinuteLoss().starve(PAIR, range(-60, 0), wait_per_cpu_s=3, has_latency=True).build()
+    findings = Findings(findings=[replace(PAIR, slow_request_shares=(0.02, 0.04))])
+    [finding] = add_harm(findings, loss, Period(UNTIL - DAY, UNTIL)).findings
+    assert (finding.severity, finding.worst_times.remark) == ("warning", "")
+
+
 def test_a_crowd_is_one_problem_without_a_culprit() -> None:
     """Each of four neighbours adds 4 %, which alone would be background."""
     crowd = [replace(PAIR, aggressor=f"ci/job/{name}", is_in_crowd=True) for name in "abcd"]
