@@ -136,7 +136,7 @@ def explain_range(
     hours = Period(min(period.since, measured.measured.since), period.until)
     summed, ratings = measure_period(findings.with_causes(list(own.values())), to_loss_table(rows), hours)
     factor = _adopt_listed_usual(measured, [each for name, each in own.items() if name in contained])
-    ratings = {name: _scale_latencies(rating, factor) for name, rating in ratings.items()}
+    ratings = {name: _scale_usual(rating, factor) for name, rating in ratings.items()}
     rated = _rate_in_range(summed, ratings, own, contained, measured)
     steady_costs = measured.measure_steady_costs()
     steady = {each.id for each in in_list.values() if is_only_estimated(each) and not _had_parted(each, period)}
@@ -294,9 +294,9 @@ def _read_latencies(finding: Finding) -> tuple[float, float] | None:
     return finding.worst_times.latency_s if finding.worst_times else None
 
 
-def _scale_latencies(rating: Rating, factor: float) -> Rating:
+def _scale_usual(rating: Rating, factor: float) -> Rating:
     def scale(latency_s: tuple[float, float] | None) -> tuple[float, float] | None:
-        return latency_s and (factor * latency_s[0], factor * latency_s[1])
+        return latency_s and (factor * latency_s[0], latency_s[1])
 
     times = rating.worst_times and replace(rating.worst_times, latency_s=scale(rating.worst_times.latency_s))
     own = rating.own and rating.own._replace(latency_s=scale(rating.own.latency_s))
