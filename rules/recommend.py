@@ -54,10 +54,10 @@ from rules.framework.advice import (
     PodFields,
     PodTerm,
     PreferredNodeTerm,
-    Reason,
     RequiredNodeSet,
     RequiredNodeTerm,
     ResolvedTerm,
+    RuleReason,
     Term,
 )
 from rules.framework.request import Request
@@ -155,7 +155,7 @@ class Recommendation:
     affinity: Mapping[str, Any]
     patch: tuple[Mapping[str, Any], ...]
     nodes: tuple[RankedNode, ...]
-    reasons: tuple[Reason, ...]
+    reasons: tuple[RuleReason, ...]
     avoided: tuple[str, ...] = ()
     hpa: Mapping[str, Any] | None = None
     hosts: Mapping[str, Any] | None = None
@@ -211,7 +211,7 @@ class Evaluation:
     top_nodes: npt.NDArray[np.intp] = field(default_factory=lambda: _NO_NODES)
     skipped_rules: Mapping[str, SkipCause] = field(default_factory=dict)
     terms: tuple[ResolvedTerm, ...] = ()
-    notes: tuple[Reason, ...] = ()
+    notes: tuple[RuleReason, ...] = ()
     n_demoted: int = 0
     rule_outcome: "_RuleOutcome | None" = None
 
@@ -294,13 +294,13 @@ class Evaluation:
             pod=request.pod.name,
         )
 
-    def _reasons(self) -> Iterator[Reason]:
+    def _reasons(self) -> Iterator[RuleReason]:
         if self.combined is None:
             intents = self.request.inputs.get(IntentInput)
             if intents is not None and intents.conflict:
-                yield Reason("hpa", f"left unchanged: {intents.conflict}")
+                yield RuleReason("hpa", f"left unchanged: {intents.conflict}")
             else:
-                yield Reason("skipped", self.request.skip_message())
+                yield RuleReason("skipped", self.request.skip_message())
             return
         yield from general_reasons(self.request, self.view, self.combined, self.stale)
         yield from self.request.trial.reasons()
@@ -460,7 +460,7 @@ class _RuleOutcome:
     advice_by_rule: Mapping[str, Advice]
     combined: Combined
     skipped: Mapping[str, SkipCause]
-    notes: tuple[Reason, ...]
+    notes: tuple[RuleReason, ...]
 
     @property
     def satisfiable(self) -> bool:
@@ -478,7 +478,7 @@ class _TermPlan:
 
     terms: tuple[ResolvedTerm, ...]
     agreement: Agreement
-    notes: tuple[Reason, ...] = ()
+    notes: tuple[RuleReason, ...] = ()
 
 
 def _skip(request: Request, view: View, policy: Policy, decision: str) -> Evaluation:
@@ -527,7 +527,9 @@ def _run_rules(
     return request, outcome
 
 
-def _relax_unsafe_terms(request: Request, results: RuleResults) -> tuple[Mapping[str, Advice], tuple[Reason, ...]]:
+def _relax_unsafe_terms(
+    request: Request, results: RuleResults
+) -> tuple[Mapping[str, Advice], tuple[RuleReason, ...]]:
     """Replace learned required terms by preferred ones, unless the advisor knows all nodes that the pod can use."""
     filtering = {
         name: advice
@@ -549,7 +551,7 @@ def _relax_unsafe_terms(request: Request, results: RuleResults) -> tuple[Mapping
     relaxed = {
         name: replace(advice, candidates=None, terms=advice.fallback_terms) for name, advice in filtering.items()
     }
-    note = Reason("preferred_only", f"the mode is require, but the placement advice is only preferred: {cause}")
+    note = RuleReason("preferred_only", f"the mode is require, but the placement advice is only preferred: {cause}")
     return {**results.advice_by_rule, **relaxed}, (note,)
 
 
@@ -598,13 +600,13 @@ def _plan_terms(request: Request, outcome: _RuleOutcome, view: View, policy: Pol
     spreading = _spread_replicas(spreadings, request, outcome, terms, view)
     message = "anti-affinity among the replicas keeps them spread, even if some must run on a less suitable node"
     terms = (*terms, *spreading)
-    notes: tuple[Reason, ...] = (Reason("spreading", message),) if spreading else ()
+    notes: tuple[RuleReason, ...] = (RuleReason("spreading", message),) if spreading else ()
     if request.trial.withholds_learned_terms or not outcome.combined.order.size:
         return _TermPlan(terms, unsteered, notes)
     uses_load = any(advice.uses_load for advice in outcome.advice_by_rule.values())
     obstacle = _explain_unranked(request, view, policy, uses_load=uses_load)
     if obstacle and (uses_load or request.identity.is_function):
-        notes += (Reason("unranked", f"no node is preferred, because {obstacle}"),)
+        notes += (RuleReason("unranked", f"no node is preferred, because {obstacle}"),)
     agreement = None
     if uses_load and not obstacle:
         agreement = _steer_by_load(request, outcome, terms, spreadings, view)
@@ -645,7 +647,7 @@ def _steer_by_load(
         return None
     position = int(np.argmax(combined.order == ranking.top[0]))
     message = "a node that adds less time comes later, to keep pods spread or to spare a tainted or crowded node"
-    notes = (Reason("patch", message),) if position else ()
+    notes = (RuleReason("patch", message),) if position else ()
     return Agreement(promote(combined, position), ranking, position, notes)
 
 

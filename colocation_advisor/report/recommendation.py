@@ -18,7 +18,7 @@ from jobs.trial.assignment import TrialIndex
 from pipeline import objects
 from pipeline.formats import format_bytes, format_number, join_names
 from rules.disks.volume_requests import PodVolumes
-from rules.framework.advice import Reason
+from rules.framework.advice import RuleReason
 from rules.framework.message_formatting import summarize_evidence
 from rules.framework.request import Request
 from rules.framework.score_scaling import format_score
@@ -124,7 +124,7 @@ def format_recommendation(recommendation: Recommendation) -> str:
     return "\n\n".join(filter(None, sections))
 
 
-def _summarize_reason(reason: Reason) -> str:
+def _summarize_reason(reason: RuleReason) -> str:
     return summarize_evidence(reason.evidence) if reason.evidence else reason.sentence
 
 

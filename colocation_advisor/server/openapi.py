@@ -20,6 +20,8 @@ from colocation_advisor.server.auth import is_public
 from jobs.runtime.http_errors import PROBLEM_MEDIA_TYPE, ProblemDetails
 
 _Json = dict[str, Any]
+#: The schemas whose published name is not that of their class. The first frees its name for the second.
+_PUBLISHED_NAMES = {"Reason": "VerdictReason", "RuleReason": "Reason"}
 
 
 def build_openapi(routes: Sequence[ControllerRouterHandler]) -> _Json:
@@ -97,10 +99,10 @@ class _MsgspecSchemas(OpenAPISchemaPlugin):
         [schema], components = msgspec.json.schema_components(
             [annotation], ref_template="#/components/schemas/{name}"
         )
-        # A recommendation's reasons have a type of the same name. Users' pickles name both, so neither is renamed.
-        if "enum" in components.get("Reason", {}):
-            components["VerdictReason"] = components.pop("Reason")
-            components = json.loads(json.dumps(components).replace('/Reason"', '/VerdictReason"'))
+        for name, published in _PUBLISHED_NAMES.items():
+            if name in components:
+                components[published] = components.pop(name)
+                components = json.loads(json.dumps(components).replace(f'/{name}"', f'/{published}"'))
         for name, component in components.items():
             if self.components.setdefault(name, component) != component:
                 raise ValueError(f"two different API types are named {name}")

@@ -26,7 +26,7 @@ from pipeline.records import PodSelection, SelectorRequirement
 from rules.affinity.node_selector_matching import expressions_mask
 from rules.affinity.pod_terms import MAX_TOTAL_WEIGHT
 from rules.affinity.ranking_terms import Ranking, prefer_node
-from rules.framework.advice import PodTerm, PreferredNodeTerm, Reason, ResolvedTerm
+from rules.framework.advice import PodTerm, PreferredNodeTerm, ResolvedTerm, RuleReason
 from rules.framework.request import Request
 from rules.framework.result_combination import Combined, Indices
 from rules.framework.score_scaling import PERCENT
@@ -58,7 +58,7 @@ class Agreement:
     combined: Combined
     ranking: Ranking
     n_demoted: int = 0
-    notes: tuple[Reason, ...] = ()
+    notes: tuple[RuleReason, ...] = ()
 
 
 def sum_pod_weights(terms: Iterable[ResolvedTerm], request: Request, view: View) -> Floats:
@@ -160,7 +160,7 @@ def reconcile(
     if not first and ranking is original:
         return Agreement(combined, ranking)
     ranking = replace(ranking, top=order[choices[scores[choices] >= scores[first] - PERCENT]])
-    note = Reason("patch", _explain(nodes.names[order[0]], nodes.names[order[first]], totals[0], totals[first]))
+    note = RuleReason("patch", _explain(nodes.names[order[0]], nodes.names[order[first]], totals[0], totals[first]))
     return Agreement(promote(combined, first), ranking, first, (note,))
 
 

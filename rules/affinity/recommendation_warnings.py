@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 from featurestore.snapshot import NEVER
 from pipeline.formats import format_minute
-from rules.framework.advice import Reason
+from rules.framework.advice import RuleReason
 from rules.framework.request import Request
 from rules.framework.result_combination import Combined
 from rules.runner_interface import SkipCause
@@ -48,57 +48,57 @@ AUTOSCALER_WARNING: Final = (
 _SKIP_DESCRIPTIONS: Final[Mapping[SkipCause, str]] = {"deadline": "missed its deadline", "error": "failed"}
 
 
-def general_reasons(request: Request, view: View, combined: Combined, stale: bool) -> Iterator[Reason]:
+def general_reasons(request: Request, view: View, combined: Combined, stale: bool) -> Iterator[RuleReason]:
     """Yield general remarks, such as the pod's function, that the advisor only observes, or that data is stale."""
     identity = request.identity
     workflow = f"workflow {identity.workflow_name}"
     if identity.name:
         kind = "function" if identity.is_function else "workload"
-        yield Reason("identity", f"{kind} {identity.name}, identified by the pod's {identity.named_by}")
+        yield RuleReason("identity", f"{kind} {identity.name}, identified by the pod's {identity.named_by}")
     elif not identity.is_function:
-        yield Reason("identity", "the pod's workload is not known to slow another one down or to be slowed down")
+        yield RuleReason("identity", "the pod's workload is not known to slow another one down or to be slowed down")
     if identity.ambiguous:
-        yield Reason("identity", f"the function is ambiguous: it could be {' or '.join(identity.ambiguous)}")
+        yield RuleReason("identity", f"the function is ambiguous: it could be {' or '.join(identity.ambiguous)}")
     if not request.add_labels:
         message = "the advisor's labels are not added, because the anti-affinity of running pods could leave no node"
-        yield Reason("unlabelled", message)
+        yield RuleReason("unlabelled", message)
     if identity.workflow_missing:
         message = (
             f"{workflow} was not found or cannot be read; run colocate doctor to list unreadable workflows, and if it"
             " is in another namespace, add that to advice.workflow_namespaces"
         )
-        yield Reason("identity", message)
+        yield RuleReason("identity", message)
     for message in request.invalid_values:
-        yield Reason("unknown_value", message)
+        yield RuleReason("unknown_value", message)
     if request.mode == "observe":
-        yield Reason("mode", "the mode is observe, so this recommendation is not applied to the pod")
+        yield RuleReason("mode", "the mode is observe, so this recommendation is not applied to the pod")
     if request.mode == "declared":
-        yield Reason("mode", "the mode is declared, so only declared requirements are applied to the pod")
+        yield RuleReason("mode", "the mode is declared, so only declared requirements are applied to the pod")
     if other_cluster := request.constraints.other_cluster:
         message = f"{workflow} targets cluster {other_cluster}, not {request.cluster}, so interference is ignored"
-        yield Reason("cluster", message)
+        yield RuleReason("cluster", message)
     if request.mode in ADVISING_MODES and (autoscalers := list_autoscalers(view)):
-        yield Reason("autoscaler", f"this cluster uses {' and '.join(autoscalers)}; {AUTOSCALER_WARNING}")
+        yield RuleReason("autoscaler", f"this cluster uses {' and '.join(autoscalers)}; {AUTOSCALER_WARNING}")
     if stale:
         problem = "cannot be read" if view.created == NEVER else f"from {format_minute(view.created)} UTC is too old"
-        yield Reason("stale", f"the snapshot {problem}, so only user-specified requirements are applied")
+        yield RuleReason("stale", f"the snapshot {problem}, so only user-specified requirements are applied")
     if not len(view.nodes):
-        yield Reason("nodes", "the advisor has no data about the cluster's nodes")
+        yield RuleReason("nodes", "the advisor has no data about the cluster's nodes")
     elif combined.emptied_by:
-        yield Reason("unsatisfiable", f"no node satisfies these rules now: {', '.join(combined.emptied_by)}")
+        yield RuleReason("unsatisfiable", f"no node satisfies these rules now: {', '.join(combined.emptied_by)}")
     elif combined.relaxed:
         rules = ", ".join(combined.relaxed)
-        yield Reason("too_few", f"requiring {rules} would leave too few nodes, so it is only preferred")
+        yield RuleReason("too_few", f"requiring {rules} would leave too few nodes, so it is only preferred")
 
 
-def named_node_reasons(view: View) -> Iterator[Reason]:
+def named_node_reasons(view: View) -> Iterator[RuleReason]:
     """Warn that an autoscaler, if the cluster has one, cannot help a pod whose required terms name nodes."""
     if autoscalers := list_autoscalers(view):
         message = (
             f"a required term lists nodes by name, so {' and '.join(autoscalers)} will not add a node for this pod; "
             "give the suitable nodes a common label in their node pool, or request the resource in the pod"
         )
-        yield Reason("autoscaler", message)
+        yield RuleReason("autoscaler", message)
 
 
 def uses_karpenter(nodes: Nodes) -> bool:
@@ -106,10 +106,10 @@ def uses_karpenter(nodes: Nodes) -> bool:
     return "Karpenter" in detect_autoscalers(nodes.labels, (), ())
 
 
-def skipped_rule_reasons(skipped: Mapping[str, SkipCause]) -> Iterator[Reason]:
+def skipped_rule_reasons(skipped: Mapping[str, SkipCause]) -> Iterator[RuleReason]:
     """Yield a message for each placement rule that was left out of a recommendation, with the cause."""
     for name, cause in skipped.items():
-        yield Reason("skipped_rule", f"rule {name} {_SKIP_DESCRIPTIONS[cause]} and was skipped")
+        yield RuleReason("skipped_rule", f"rule {name} {_SKIP_DESCRIPTIONS[cause]} and was skipped")
 
 
 def detect_autoscalers(

@@ -13,7 +13,7 @@ from pipeline.errors import BadInput
 from rules.affinity.node_terms import describe_nodes
 from rules.disks.plan import DrivePlan, plan_volumes
 from rules.disks.volume_requests import PodVolumes
-from rules.framework.advice import Advice, PreferredNodeTerm, Reason, RequiredNodeTerm, Term, empty_advice
+from rules.framework.advice import Advice, PreferredNodeTerm, RequiredNodeTerm, RuleReason, Term, empty_advice
 from rules.framework.request import Request
 from rules.framework.result_combination import Candidates
 from rules.view.policy_settings import Policy
@@ -62,7 +62,7 @@ def filter_disks(request: Request, view: View, policy: Policy) -> Advice:
         "disks",
         Candidates.from_mask(mask),
         terms=required + preferred[1:] if enforce else preferred,
-        reasons=lambda: (Reason("disks", sentence),),
+        reasons=lambda: (RuleReason("disks", sentence),),
         # Without a required term, the filter only reports where the volumes fit, so it always applies. With one, it
         # is soft: if too few nodes would remain, `fallback_terms` replaces the term, so that the pod is not blocked.
         hard=not enforce,
@@ -96,7 +96,7 @@ def _node_terms(view: View, plan: DrivePlan, mask: Mask, policy: Policy) -> tupl
 
 
 def _explanation_only(sentence: str, details: Mapping[str, Any]) -> Advice:
-    return Advice("disks", reasons=lambda: (Reason("disks", sentence),), details=lambda: details)
+    return Advice("disks", reasons=lambda: (RuleReason("disks", sentence),), details=lambda: details)
 
 
 def _plan_details(plan: DrivePlan, limit: int) -> Callable[[], Mapping[str, Any]]:

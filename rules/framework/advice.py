@@ -209,7 +209,7 @@ ResolvedTerm = RequiredNodeTerm | PreferredNodeTerm | PodTerm | PodFields | Enco
 Term = ResolvedTerm | RequiredNodeSet
 
 
-class Reason(msgspec.Struct, frozen=True, gc=False):
+class RuleReason(msgspec.Struct, frozen=True, gc=False):
     """One sentence that explains a recommendation, the rule that gave it, and any slowdown estimate behind it."""
 
     rule: str
@@ -260,14 +260,14 @@ class Advice:
     candidates: Candidates | None = None
     scores: Scores | SparseScores | None = None
     terms: tuple[Term, ...] = ()
-    reasons: Callable[[], Iterable[Reason]] = tuple
+    reasons: Callable[[], Iterable[RuleReason]] = tuple
     node_metrics: Callable[[npt.NDArray[np.intp]], Iterable[NodeMetric]] = lambda nodes: ()
     hard: bool = True
     fallback_terms: tuple[Term, ...] = ()
     details: Callable[[], Mapping[str, Any] | None] = lambda: None
     penalties: Callable[[], Floats | None] = lambda: None
     encoded_weights: Callable[[], Floats | None] = lambda: None
-    comparisons: Callable[[npt.NDArray[np.intp], Callable[[int], str]], Iterable[Reason]] = lambda nodes, why: ()
+    comparisons: Callable[[npt.NDArray[np.intp], Callable[[int], str]], Iterable[RuleReason]] = lambda nodes, why: ()
     accepting: Callable[[int], "Advice | None"] = lambda node: None
     uses_load: bool = False
 

@@ -6,7 +6,7 @@ from datetime import datetime
 
 from featurestore.records.verdicts import PRESSURES, PairStatus, Signal
 from pipeline.formats import format_minute
-from rules.framework.advice import Reason
+from rules.framework.advice import RuleReason
 from rules.framework.request import Request
 from rules.view.function_arrays import PairSlowdown
 
@@ -56,7 +56,7 @@ def _describe_period(start: datetime | None, end: datetime | None) -> str:
     return f", from {format_minute(start)} to {format_minute(end)} UTC"
 
 
-def explain_preferred_only(rule: str, request: Request, has_terms: bool, has_required: bool) -> Iterator[Reason]:
+def explain_preferred_only(rule: str, request: Request, has_terms: bool, has_required: bool) -> Iterator[RuleReason]:
     """Explain why a rule added only preferred affinity terms, although the mode ``require`` allows required ones."""
     if request.mode != "require" or has_required or not has_terms:
         return
@@ -67,4 +67,4 @@ def explain_preferred_only(rule: str, request: Request, has_terms: bool, has_req
         )
     else:
         cause = "no workflow gives the function goal Performance and importance High"
-    yield Reason(rule, f"the mode is require, but the terms are only preferred: {cause}")
+    yield RuleReason(rule, f"the mode is require, but the terms are only preferred: {cause}")

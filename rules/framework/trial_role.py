@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from featurestore.records.trials import ARM_LABEL, ENROLMENT_LABEL, Arm
-from rules.framework.advice import Expression, Reason
+from rules.framework.advice import Expression, RuleReason
 from rules.view.policy_settings import Policy
 
 #: Name of the annotation that proves an enrolment when the API server reinvokes the webhook, without the prefix.
@@ -60,7 +60,7 @@ class TrialRole(NamedTuple):
             if value is None and key in (metadata.get(field) or ())
         ]
 
-    def reasons(self) -> tuple[Reason, ...]:
+    def reasons(self) -> tuple[RuleReason, ...]:
         """Explain the role, if it changes which terms the pod gets."""
         if self.is_unknown:
             message = "no placement advice, because the unreadable control store may hold a halt; run colocate doctor"
@@ -72,7 +72,7 @@ class TrialRole(NamedTuple):
             message = "a trial compares this advised pod with held-out pods, which get no placement advice"
         else:
             return ()
-        return (Reason("trial", message),)
+        return (RuleReason("trial", message),)
 
 
 NO_TRIAL: Final = TrialRole()

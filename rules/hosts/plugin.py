@@ -6,7 +6,7 @@ import numpy as np
 
 from featurestore.array_types import Mask
 from rules.affinity.node_selector_matching import expressions_mask
-from rules.framework.advice import Advice, Reason, RequiredNodeTerm, empty_advice
+from rules.framework.advice import Advice, RequiredNodeTerm, RuleReason, empty_advice
 from rules.framework.request import Request
 from rules.framework.result_combination import Candidates
 from rules.hosts import label_keys
@@ -32,7 +32,7 @@ def apply_host_constraints(request: Request, view: View, policy: Policy) -> Advi
         "hosts",
         Candidates.from_mask(mask),
         terms=tuple(rules.additions()),
-        reasons=lambda: (Reason("hosts", sentence),),
+        reasons=lambda: (RuleReason("hosts", sentence),),
     )
 
 

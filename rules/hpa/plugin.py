@@ -12,7 +12,7 @@ from featurestore.array_types import Mask
 from pipeline.objects import pod_from_mapping
 from rules.affinity.json_patch import json_patch
 from rules.affinity.node_selector_matching import selector_mask
-from rules.framework.advice import Advice, Reason, empty_advice
+from rules.framework.advice import Advice, RuleReason, empty_advice
 from rules.framework.request import Request
 from rules.framework.result_combination import Candidates
 from rules.hpa import manifest_mutation
@@ -245,11 +245,11 @@ def filter_hardware_intents(request: Request, view: View, policy: Policy) -> Adv
     return Advice("hpa", Candidates.from_mask(mask), reasons=lambda: list(_explain(intents, matching, len(nodes))))
 
 
-def _explain(intents: IntentInput, matching: int, nodes: int) -> Iterator[Reason]:
+def _explain(intents: IntentInput, matching: int, nodes: int) -> Iterator[RuleReason]:
     names = ", ".join(name.rpartition("/")[2] for name in intents.consumers)
     summary = ", ".join(intents.wanted) or "no available resource"
-    yield Reason("hpa", f"intents require {summary} (consumer {names}): {matching} of {nodes} nodes match")
+    yield RuleReason("hpa", f"intents require {summary} (consumer {names}): {matching} of {nodes} nodes match")
     for requirement in intents.withheld:
-        yield Reason("hpa", f"skipped the optional requirement {requirement}: no eligible node has it free")
+        yield RuleReason("hpa", f"skipped the optional requirement {requirement}: no eligible node has it free")
     for warning in intents.warnings:
-        yield Reason("hpa", warning)
+        yield RuleReason("hpa", warning)

@@ -23,7 +23,7 @@ import numpy as np
 
 from featurestore.array_types import Floats
 from pipeline.formats import format_minute, format_number
-from rules.framework.advice import Advice, NodeMetric, Reason, empty_advice
+from rules.framework.advice import Advice, NodeMetric, RuleReason, empty_advice
 from rules.framework.message_formatting import describe_slowdown
 from rules.framework.request import Request
 from rules.framework.result_combination import Indices
@@ -65,7 +65,7 @@ def score_added_time(request: Request, view: View, policy: Policy) -> Advice:
     if request.identity.is_function or cpu is None:
         return _score_by_pairs(request, view, profile)
     if gap := _explain_unknown_load(request, view, cpu, policy):
-        return replace(_score_by_pairs(request, view, profile), reasons=lambda: (Reason(NAME, gap),))
+        return replace(_score_by_pairs(request, view, profile), reasons=lambda: (RuleReason(NAME, gap),))
     return _score_by_load(function, view, cpu, profile)
 
 
@@ -142,12 +142,12 @@ def _score_by_load(workload: int, view: View, cpu: CpuWork, profile: Interferenc
     )
 
 
-def _explain_unmeasured(view: View, cpu: CpuWork) -> Iterator[Reason]:
+def _explain_unmeasured(view: View, cpu: CpuWork) -> Iterator[RuleReason]:
     unmeasured = np.flatnonzero(~cpu.is_measured)
     if len(unmeasured):
         names = ", ".join(view.nodes.names[node] for node in unmeasured[:_MAX_NAMES])
         more = f" and {len(unmeasured) - _MAX_NAMES} more" if len(unmeasured) > _MAX_NAMES else ""
-        yield Reason(NAME, f"the load of {names}{more} was not measured, so it is estimated from the pods there")
+        yield RuleReason(NAME, f"the load of {names}{more} was not measured, so it is estimated from the pods there")
 
 
 def _describe_added_time(added: AddedTime, by_pairs: Floats, cpu: CpuWork, nodes: Indices) -> NodeMetric:

@@ -29,7 +29,7 @@ from rules.framework.advice import (
     Expression,
     PodTerm,
     PreferredNodeTerm,
-    Reason,
+    RuleReason,
     Term,
     empty_advice,
 )
@@ -115,7 +115,7 @@ def avoid_interference(request: Request, view: View, policy: Policy) -> Advice:
 
 
 def _advise(
-    request: Request, view: View, policy: Policy, profile: InterferenceProfile, notes: Sequence[Reason] = ()
+    request: Request, view: View, policy: Policy, profile: InterferenceProfile, notes: Sequence[RuleReason] = ()
 ) -> Advice:
     function = request.identity.function
     unlabelled = {} if request.static else _find_unlabelled(profile.weights, view, policy)
@@ -146,29 +146,29 @@ def _advise(
         )
         candidates = Candidates.from_mask(allowed_nodes(excluded, required, request, view, policy))
 
-    def reasons() -> Iterator[Reason]:
+    def reasons() -> Iterator[RuleReason]:
         for pair in profile.confident:
             evidence = view.pairs.evidence(pair.row)
             per_pod = evidence.aggressor in view.snapshot.workloads.names
-            yield Reason(NAME, describe_evidence(evidence, per_pod=per_pod), evidence)
+            yield RuleReason(NAME, describe_evidence(evidence, per_pod=per_pod), evidence)
         for other in dict.fromkeys(pair.other for pair in profile.confident):
             if obstacle := _explain_unselectable(other, request, view, policy):
-                yield Reason("no_term", obstacle)
+                yield RuleReason("no_term", obstacle)
         if profile.withheld:
             names = ", ".join(view.functions.names[other] for other in profile.withheld[: policy.max_pairs])
-            yield Reason("no_term", f"no term avoids {names}, because {FOLLOWS_LOAD}")
+            yield RuleReason("no_term", f"no term avoids {names}, because {FOLLOWS_LOAD}")
         yield from explain_preferred_only(NAME, request, bool(profile.weights), bool(excluded))
         for other, counts in unlabelled.items():
             nodes = ", ".join(view.nodes.names[node] for node in np.flatnonzero(counts)[: policy.max_named_nodes])
             name = view.functions.names[other]
-            yield Reason(NAME, f"no label selects the pods of {name} on {nodes}, so node affinity avoids them")
+            yield RuleReason(NAME, f"no label selects the pods of {name} on {nodes}, so node affinity avoids them")
         yield from notes
 
-    def explain_best_node(nodes: Indices, _: object) -> Iterator[Reason]:
+    def explain_best_node(nodes: Indices, _: object) -> Iterator[RuleReason]:
         for best in nodes[:1].tolist():
             if names := ", ".join(view.functions.names[other] for other in list_present(best)):
                 node = view.nodes.names[best]
-                yield Reason("best_node", f"{node} ranks first although it runs {names}: no other node is better")
+                yield RuleReason("best_node", f"{node} ranks first although it runs {names}: no other node is better")
 
     def list_present(node: int) -> list[int]:
         return [other for other in profile.weights if node in view.pods.running.for_function(other).node]
@@ -188,7 +188,7 @@ def _advise(
         reduced = replace(profile, weights=weights, terms=_preferred_terms(request, view, weights, policy))
         names = ", ".join(view.functions.names[other] for other in accepted)
         message = f"no term avoids {names}, because {view.nodes.names[node]} is the best node even with their pods"
-        return _advise(request, view, policy, reduced, [Reason("patch", message)])
+        return _advise(request, view, policy, reduced, [RuleReason("patch", message)])
 
     return Advice(
         NAME,

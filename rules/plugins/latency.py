@@ -24,7 +24,7 @@ import numpy.typing as npt
 from featurestore.array_types import Floats, Ids, Ints, Mask
 from featurestore.co_runner_hashes import NO_CO_RUNNERS
 from pipeline.formats import format_number
-from rules.framework.advice import Advice, NodeMetric, Reason, empty_advice
+from rules.framework.advice import Advice, NodeMetric, RuleReason, empty_advice
 from rules.framework.message_formatting import describe_slowdown
 from rules.framework.request import Request
 from rules.framework.result_combination import Indices, SparseScores
@@ -310,7 +310,7 @@ def _describe(source: int, milliseconds: float) -> str:
 
 def _compare_with_first(
     function: str, estimates: LatencyEstimates, view: View, ranked: Indices, explain_rank: Callable[[int], str]
-) -> Iterator[Reason]:
+) -> Iterator[RuleReason]:
     """Report a listed node on which the function was clearly faster than on the first one, or else clearly slower.
 
     Only measured medians are compared. A prediction merely repeats the expected interference.
@@ -330,9 +330,9 @@ def _compare_with_first(
     if faster := [position for position in measured if _is_slower(listed[0], listed[position])]:
         fastest = min(faster, key=listed.__getitem__)
         name = view.nodes.names[ranked[fastest]]
-        yield Reason(NAME, f"{compare(fastest, 0)}, but {name} ranks lower, because {explain_rank(fastest)}")
+        yield RuleReason(NAME, f"{compare(fastest, 0)}, but {name} ranks lower, because {explain_rank(fastest)}")
     elif slower := [position for position in measured if _is_slower(listed[position], listed[0])]:
-        yield Reason(NAME, compare(0, slower[0]))
+        yield RuleReason(NAME, compare(0, slower[0]))
 
 
 def _node_metrics(

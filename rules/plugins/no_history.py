@@ -10,7 +10,7 @@ import numpy as np
 
 from featurestore.array_types import Floats
 from featurestore.records.interference_classes import MIN_SCORE, SIDES, InterferenceClass, describe_profile
-from rules.framework.advice import Advice, Expression, NodeMetric, PodTerm, Reason, Term, empty_advice
+from rules.framework.advice import Advice, Expression, NodeMetric, PodTerm, RuleReason, Term, empty_advice
 from rules.framework.request import Request
 from rules.framework.score_scaling import grades_to_scores
 from rules.plugins.factor_slowdowns import sum_over_activations
@@ -46,11 +46,11 @@ def score_no_history(request: Request, view: View, policy: Policy) -> Advice:
     if levels:
         profile = ", ".join(f"{resource} {LEVELS[levels[resource]]}" for resource in RESOURCES if resource in levels)
         message += f", then nodes whose functions complement its profile ({profile})"
-    reasons = [Reason(NAME, message)]
+    reasons = [RuleReason(NAME, message)]
     if slowdowns.any():
-        reasons.append(Reason(NAME, "nodes whose functions are noisy or sensitive rank lower"))
+        reasons.append(RuleReason(NAME, "nodes whose functions are noisy or sensitive rank lower"))
     if function in view.snapshot.profiles:
-        reasons.append(Reason(NAME, f"{function} is {describe_profile(view.snapshot.profiles[function])}"))
+        reasons.append(RuleReason(NAME, f"{function} is {describe_profile(view.snapshot.profiles[function])}"))
     return Advice(
         NAME,
         scores=scores,

@@ -7,7 +7,7 @@ import msgspec
 import numpy as np
 
 from rules.affinity.node_selector_matching import required_mask, selector_mask
-from rules.framework.advice import Advice, Reason, empty_advice
+from rules.framework.advice import Advice, RuleReason, empty_advice
 from rules.framework.request import Request
 from rules.framework.result_combination import Candidates
 from rules.view.node_arrays import Nodes
@@ -33,5 +33,5 @@ def _evaluate(nodes: Nodes, selector: Mapping[str, str], affinity: Mapping[str, 
     count = int(np.count_nonzero(mask))
     if count == len(nodes):
         return empty_advice(NAME)
-    reason = Reason(NAME, f"the pod's nodeSelector and node affinity allow {count} of {len(nodes)} nodes")
+    reason = RuleReason(NAME, f"the pod's nodeSelector and node affinity allow {count} of {len(nodes)} nodes")
     return Advice(NAME, Candidates.from_mask(mask), reasons=lambda: (reason,))

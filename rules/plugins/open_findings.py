@@ -13,7 +13,7 @@ import numpy as np
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import Severity
 from pipeline.objects.workloads import identify_workload
-from rules.framework.advice import Advice, NodeMetric, Reason, empty_advice
+from rules.framework.advice import Advice, NodeMetric, RuleReason, empty_advice
 from rules.framework.request import Request
 from rules.framework.result_combination import Indices
 from rules.framework.score_scaling import grades_to_scores
@@ -73,11 +73,11 @@ def _advise(workload: str, view: View) -> Advice:
         values = np.where(grades[nodes] < 1.0, grades[nodes], np.nan)
         yield NodeMetric(lambda _: "open finding", values, notes)
 
-    def explain(nodes: Indices, _: object) -> Iterator[Reason]:
+    def explain(nodes: Indices, _: object) -> Iterator[RuleReason]:
         if repeats_kill[nodes].any():
-            yield Reason(NAME, _KILL_EXPLANATION)
+            yield RuleReason(NAME, _KILL_EXPLANATION)
         elif not worst.keys().isdisjoint(nodes.tolist()):
-            yield Reason(NAME, _EXPLANATION)
+            yield RuleReason(NAME, _EXPLANATION)
 
     scores = grades_to_scores("findings", grades) - grades_to_scores("interference", repeats_kill)
     return Advice(NAME, scores=scores, node_metrics=describe_nodes, comparisons=explain)

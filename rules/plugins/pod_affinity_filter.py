@@ -16,7 +16,7 @@ import numpy as np
 
 from featurestore.array_types import Mask
 from pipeline.records import Labels, PodSelection
-from rules.framework.advice import Advice, Reason, empty_advice
+from rules.framework.advice import Advice, RuleReason, empty_advice
 from rules.framework.request import PendingPod, Request
 from rules.framework.result_combination import Candidates
 from rules.plugins.node_selector_filter import filter_node_affinity
@@ -42,7 +42,7 @@ def filter_pod_affinity(request: Request, view: View, policy: Policy) -> Advice:
         "the pod's topology spread": _spread_mask(request, labels, view, policy),
     }
     reasons = [
-        Reason(NAME, f"{constraint} allows {np.count_nonzero(allowed)} of {len(view.nodes)} nodes")
+        RuleReason(NAME, f"{constraint} allows {np.count_nonzero(allowed)} of {len(view.nodes)} nodes")
         for constraint, allowed in checks.items()
         if not allowed.all()
     ]

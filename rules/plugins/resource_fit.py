@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from rules.framework.advice import Advice, Reason, empty_advice
+from rules.framework.advice import Advice, RuleReason, empty_advice
 from rules.framework.request import Request
 from rules.framework.result_combination import Candidates
 from rules.view.node_arrays import Nodes
@@ -35,4 +35,4 @@ def _evaluate(requests: tuple[tuple[str, float], ...], nodes: Nodes) -> Advice:
     if not scarce:
         return empty_advice(NAME)
     message = f"{np.count_nonzero(~fits)} of {len(nodes)} nodes lack free {', '.join(scarce):.500} for the pod"
-    return Advice(NAME, Candidates.from_mask(fits), reasons=lambda: (Reason(NAME, message),))
+    return Advice(NAME, Candidates.from_mask(fits), reasons=lambda: (RuleReason(NAME, message),))

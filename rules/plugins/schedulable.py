@@ -7,7 +7,7 @@ import numpy as np
 
 from featurestore.array_types import Mask
 from pipeline.records import Taint
-from rules.framework.advice import Advice, Reason
+from rules.framework.advice import Advice, RuleReason
 from rules.framework.request import Request
 from rules.framework.result_combination import Candidates
 from rules.view.node_arrays import Nodes
@@ -33,7 +33,7 @@ def _evaluate(nodes: Nodes, tolerations: Tolerations) -> Advice:
     tainted = ~tolerated_nodes(nodes, tolerations)
     cordoned = ~nodes.schedulable & bool(untolerated_taints((CORDONED,), tolerations))
     reasons = tuple(
-        Reason(NAME, f"{count} of {len(nodes)} nodes {problem}")
+        RuleReason(NAME, f"{count} of {len(nodes)} nodes {problem}")
         for count, problem in (
             (np.count_nonzero(~nodes.ready), "are not Ready"),
             (np.count_nonzero(cordoned), "are cordoned"),

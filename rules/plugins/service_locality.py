@@ -6,7 +6,7 @@ import numpy as np
 
 from featurestore.array_types import Floats
 from pipeline.records import SelectorRequirement
-from rules.framework.advice import Advice, Expression, PodTerm, Reason, Term, empty_advice
+from rules.framework.advice import Advice, Expression, PodTerm, RuleReason, Term, empty_advice
 from rules.framework.request import Request
 from rules.framework.score_scaling import grades_to_scores
 from rules.view.policy_settings import Policy
@@ -54,7 +54,7 @@ def prefer_service_locality(request: Request, view: View, policy: Policy) -> Adv
         NAME,
         scores=scores,
         terms=tuple(terms),
-        reasons=lambda: [Reason(NAME, m) for m in messages],
+        reasons=lambda: [RuleReason(NAME, m) for m in messages],
         penalties=lambda: penalties,
     )
 

@@ -12,7 +12,7 @@ import numpy as np
 from featurestore.array_types import Mask
 from pipeline.workload_names import WorkloadName
 from rules.affinity.pod_terms import anti_affinity_terms, function_label_values, openwhisk_affinity_terms
-from rules.framework.advice import Advice, Expression, PodTerm, Reason, Term, empty_advice
+from rules.framework.advice import Advice, Expression, PodTerm, RuleReason, Term, empty_advice
 from rules.framework.request import Request
 from rules.framework.result_combination import Candidates
 from rules.framework.score_scaling import grades_to_scores
@@ -41,7 +41,7 @@ def apply_workflow_groups(request: Request, view: View, policy: Policy) -> Advic
         members = _other_members(group, function, view)
         occupied = _nodes_with_functions(members, view, policy)
         enforced = _is_enforced(group, request)
-        reasons.append(Reason(NAME, _describe(group, function, enforced)))
+        reasons.append(RuleReason(NAME, _describe(group, function, enforced)))
         terms += (_anti_affinity_terms if group.apart else _affinity_terms)(group, members, request, view, policy)
         if not enforced:
             grades += (~occupied if group.apart else occupied) / len(groups)

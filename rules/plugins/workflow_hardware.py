@@ -31,9 +31,9 @@ from rules.framework.advice import (
     Advice,
     Expression,
     PreferredNodeTerm,
-    Reason,
     RequiredNodeSet,
     RequiredNodeTerm,
+    RuleReason,
     Term,
     empty_advice,
 )
@@ -92,7 +92,7 @@ def require_hardware(request: Request, view: View, policy: Policy) -> Advice:
             terms += match.terms
             if any(isinstance(term, RequiredNodeSet) for term in match.terms):
                 message += f"; no label identifies them, so at most the best {policy.max_named_nodes} are named"
-        reasons.append(Reason("hardware", message))
+        reasons.append(RuleReason("hardware", message))
     return Advice("hardware", Candidates.from_mask(mask), terms=tuple(terms), reasons=lambda: reasons)
 
 
@@ -108,7 +108,7 @@ def prefer_hardware(request: Request, view: View, policy: Policy) -> Advice:
         grades += match.mask / len(preferred)
         for term in match.terms:
             terms += [PreferredNodeTerm(_PREFERRED_WEIGHT, expressions) for expressions in term.alternatives]
-        reasons.append(Reason("preferred_hardware", f"prefers {_describe_match(match)}"))
+        reasons.append(RuleReason("preferred_hardware", f"prefers {_describe_match(match)}"))
     scores = grades_to_scores("preferences", grades, share=0.4)
     return Advice("preferred_hardware", scores=scores, terms=tuple(terms), reasons=lambda: reasons)
 

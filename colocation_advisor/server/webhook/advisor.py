@@ -21,7 +21,7 @@ from pipeline.objects import pod_from_mapping
 from remedies.outlook.release import Release, check_release
 from remedies.outlook.turn import Member
 from rules.disks.volume_requests import PodVolumes
-from rules.framework.advice import Reason
+from rules.framework.advice import RuleReason
 from rules.framework.request import Request
 from rules.framework.result_combination import SparseScores
 from rules.framework.score_scaling import to_display_score
@@ -147,7 +147,9 @@ class Advisor:
         results = check_release(release, self._now())
         for position, result in enumerate(results):
             if (halted := self.trials().halted(cluster, result.namespace)) is not None:
-                results[position] = replace(result, reasons=(Reason("trial", describe_halt(halted)), *result.reasons))
+                results[position] = replace(
+                    result, reasons=(RuleReason("trial", describe_halt(halted)), *result.reasons)
+                )
         return results
 
     def interference_scores(self, pod: dict[str, Any]) -> Mapping[str, float]:

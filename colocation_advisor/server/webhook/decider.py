@@ -26,7 +26,7 @@ from featurestore.records.trials import Enrolment
 from featurestore.store.decisions import Decision
 from rules.affinity.json_patch import Operation, json_patch
 from rules.affinity.merge import still_has_applied_terms
-from rules.framework.advice import Reason
+from rules.framework.advice import RuleReason
 from rules.framework.request import Request
 from rules.recommend import Evaluation, Recommendation, change_trial_role
 from rules.view.view import View
@@ -164,7 +164,9 @@ def _encode_document(recommendation: Recommendation) -> msgspec.Raw:
     """Encode a recommendation. If it is too large, omit all parts that can quote the pod."""
     document = msgspec.json.encode(recommendation)
     if len(document) > MAX_DOCUMENT_BYTES:
-        reason = Reason("size", f"terms and reasons are not stored, because they exceed {MAX_DOCUMENT_BYTES} bytes")
+        reason = RuleReason(
+            "size", f"terms and reasons are not stored, because they exceed {MAX_DOCUMENT_BYTES} bytes"
+        )
         nodes = tuple(msgspec.structs.replace(node, reasons=()) for node in recommendation.nodes)
         document = msgspec.json.encode(
             replace(
