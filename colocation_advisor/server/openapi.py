@@ -101,7 +101,7 @@ class _MsgspecSchemas(OpenAPISchemaPlugin):
         )
         for name, published in _PUBLISHED_NAMES.items():
             if name in components:
-                components[published] = components.pop(name)
+                components[published] = components.pop(name) | {"title": published}
                 components = json.loads(json.dumps(components).replace(f'/{name}"', f'/{published}"'))
         for name, component in components.items():
             if self.components.setdefault(name, component) != component:
