@@ -4,6 +4,7 @@ import json
 import pickle
 import shutil
 import tarfile
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,8 @@ from featurestore.store.control_store import ControlStore, dump_control_store
 from featurestore.store.database import Store
 
 pytestmark = pytest.mark.slow
+
+WRITTEN_AT = datetime(2027, 1, 5, 15, 50, tzinfo=UTC)
 
 
 @pytest.fixture(scope="module")
@@ -31,6 +34,8 @@ def original(own_inputs: Path, tmp_path_factory: pytest.TempPathFactory) -> Path
 def empty_installation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("colocate.toml").write_text('[store]\npath = "store.duckdb"\n')
+    for module in ("common", "backup"):  # A new snapshot leaves out the usage of nodes that is no longer current.
+        monkeypatch.setattr(f"colocation_advisor.cli.{module}.utc_now", lambda: WRITTEN_AT)
 
 
 def extract(path: Path, directory: Path) -> None:
