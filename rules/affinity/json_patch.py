@@ -1,6 +1,6 @@
-"""Computes JSON Patches (RFC 6902)."""
+"""Computes and applies JSON Patches (RFC 6902)."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 Operation = dict[str, Any]
@@ -13,6 +13,31 @@ def json_patch(before: Any, after: Any, pointer: str = "") -> list[Operation]:
     replaces the list. `pointer` is the JSON Pointer (RFC 6901) of both documents within a larger one.
     """
     return list(_diff(before, after, pointer))
+
+
+def apply_patch(document: Any, operations: Iterable[Mapping[str, Any]]) -> Any:
+    """Return the result of ``add``, ``replace`` and ``remove`` operations. The arguments are not modified."""
+    for operation in operations:
+        keys = [key.replace("~1", "/").replace("~0", "~") for key in operation["path"].split("/")[1:]]
+        document = _apply(document, keys, operation)
+    return document
+
+
+def _apply(parent: Any, keys: list[str], operation: Mapping[str, Any]) -> Any:
+    result = parent.copy()
+    is_list = isinstance(parent, list)
+    key: str | int = keys[0]
+    if is_list:
+        key = len(parent) if key == "-" else int(key)
+    if len(keys) > 1:
+        result[key] = _apply(parent[key], keys[1:], operation)
+    elif operation["op"] == "remove":
+        del result[key]
+    elif operation["op"] == "add" and is_list:
+        result.insert(key, operation["value"])
+    else:
+        result[key] = operation["value"]
+    return result
 
 
 def pointer_to(pointer: str, key: str) -> str:

@@ -12,7 +12,6 @@ from datetime import datetime, timedelta
 from hashlib import blake2b
 from typing import Any, Final
 
-import jsonpatch
 import msgspec
 
 from colocation_advisor.server.state.assumed_pods import AssumedPods
@@ -24,7 +23,7 @@ from colocation_advisor.server.webhook.handler import AdmissionResult
 from colocation_advisor.server.webhook.trial_plan import TrialPlan, plan_trial
 from featurestore.records.trials import Enrolment
 from featurestore.store.decisions import Decision
-from rules.affinity.json_patch import Operation, json_patch
+from rules.affinity.json_patch import Operation, apply_patch, json_patch
 from rules.affinity.merge import still_has_applied_terms
 from rules.framework.advice import RuleReason
 from rules.framework.request import Request
@@ -93,9 +92,7 @@ class Decider:
         # A pod that got no terms because a rule was late must not get them in a reinvocation either.
         was_late = evaluation.skipped_rules and evaluation.mode != "observe" and not keeps_terms
         if recommendation.outcome == "patched" or was_late:
-            # Decoding the pod again is faster than a deep copy, which also fails on deeply nested fields.
-            patched_pod = jsonpatch.apply_patch(_decode_pod(review.object), patch, in_place=True)
-            patch += self._add_mark(patched_pod, review, at)
+            patch += self._add_mark(apply_patch(pod, patch), review, at)
         if enrolment is not None:
             self._recent.put(review.namespace, review.uid, (at, enrolment), _RECENT_ENROLMENT_BYTES)
         decision = Decision(

@@ -26,6 +26,7 @@ from jobs.runtime.rule_runners import SequentialRunner
 from pipeline.errors import BadInput
 from pipeline.objects import pod_from_mapping
 from pipeline.records import PodSelection, SelectorRequirement
+from rules.affinity.json_patch import apply_patch
 from rules.recommend import evaluate, recommend
 from rules.request_builder import build_request
 from rules.view.labels import label_value
@@ -142,6 +143,7 @@ def test_response_equals_the_recommendation(pod, namespace):
     assert patch == list(expected.patch)
     assert (result.decision.mode, result.decision.outcome) == (expected.mode, expected.outcome)
     assert (result.decision.function, result.reason) == (expected.function, expected.cause or "none")
+    assert apply_patch(pod, expected.patch) == jsonpatch.apply_patch(pod, list(expected.patch))
 
 
 @pytest.mark.parametrize("mode", ["prefer", "require"])
