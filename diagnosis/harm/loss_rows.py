@@ -105,6 +105,8 @@ def _cut_minutes(loss: pa.Table, first: int, stop: int, until: datetime) -> pa.T
     is_undated = to_mask(loss["last_seen"].is_null())
 
     columns = {name: pc.multiply(loss[name], pa.array(share_inside)) for name in _AMOUNTS}
+    share_of_minutes = np.bincount(row, minlength=len(loss)) / index.count_minutes(np.arange(len(loss))).clip(1)
+    columns["affected_s"] = pc.multiply(loss["affected_s"], pa.array(share_of_minutes))
     has_amount = np.any([np.isfinite(to_floats(loss[name])) for name in _AMOUNTS], axis=0)
     has_only_exits = (np.nansum([to_floats(loss[name]) for name in _EXITS], axis=0) > 0) & ~has_amount
     columns |= dict.fromkeys(_EXITS, pa.nulls(len(loss)))

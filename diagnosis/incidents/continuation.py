@@ -4,6 +4,7 @@ An incident's record has the calm level of each symptom of its victims. The step
 compared with those levels and added to the record, so overlapping searches count each step once.
 """
 
+from collections import Counter
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Final
@@ -151,10 +152,16 @@ def _add_harm(old: IncidentVictim, new: IncidentVictim) -> IncidentVictim:
         error_share=_pool(old.error_share, old.failed_requests, new.error_share, new.failed_requests),
         wait_share=_pool(old.wait_share, old.wait_s, new.wait_share, new.wait_s),
         slow_requests=old.slow_requests + new.slow_requests,
+        delay_by_minute=_join_minutes(old, new),
         failed_requests=old.failed_requests + new.failed_requests,
         failed_probes=old.failed_probes + new.failed_probes,
         wait_s=old.wait_s + new.wait_s,
     )
+
+
+def _join_minutes(old: IncidentVictim, new: IncidentVictim) -> dict[int, float]:
+    """A record of an earlier release has no minutes, and the new ones alone would get all of its delay."""
+    return dict(Counter(old.delay_by_minute) + Counter(new.delay_by_minute)) if old.delay_by_minute else {}
 
 
 def _pool(old: _Change, old_loss: float, new: _Change, new_loss: float) -> _Change:

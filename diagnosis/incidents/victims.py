@@ -562,6 +562,7 @@ def describe_victim(episode: Episode, symptoms: Symptoms, harms: Sequence[PodHar
         return (round(before / total, 6), round(during / total, 6)), during - before
 
     latency_s, _ = compare(symptoms.latency, calm.latency, slow * requests)
+    added_s = symptoms.latency[rows, episode.steps] - quantile(calm.latency[rows], 0.5)[:, np.newaxis]
     error_share, failed_requests = compare(symptoms.error_share, calm.error_share, failing * answers)
     wait_share, wait_s = compare(symptoms.wait, calm.wait, np.where(waiting, timeline.step_s, 0.0))
     casualties = [casualty for harm in harms for casualty in harm.casualties]
@@ -581,9 +582,17 @@ def describe_victim(episode: Episode, symptoms: Symptoms, harms: Sequence[PodHar
         wait_share=wait_share,
         lost_cache=episode.resource.name is SharedResource.MEMORY and any(harm.steps.any() for harm in harms),
         slow_requests=round(float(np.nansum(slow * requests)), 1),
+        delay_by_minute=_sum_by_minute(timeline.times[episode.steps], np.nansum(added_s * slow * requests, axis=0)),
         failed_requests=round(failed_requests),
         failed_probes=round(float(np.nansum(unresponsive * symptoms.failed_probes[rows, episode.steps]))),
         wait_s=round(wait_s, 3),
         usage=to_optional(usage),
         request=to_optional(episode.resource.request(timeline.pods[rows[0]])),
     )
+
+
+def _sum_by_minute(times: Floats, amounts: Floats) -> dict[int, float]:
+    """Sum the positive amounts of some steps, with three significant digits, by the start of their minute."""
+    minutes, position = np.unique(times[amounts > 0] // 60 * 60, return_inverse=True)
+    sums = np.bincount(position, amounts[amounts > 0])
+    return {int(minute): float(f"{total:.3g}") for minute, total in zip(minutes, sums, strict=True)}

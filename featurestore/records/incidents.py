@@ -141,6 +141,7 @@ class IncidentVictim(msgspec.Struct, frozen=True, kw_only=True):
         wait_share: The same for the share of the time in which it waited for the resource.
         lost_cache: Whether it had to read its files again for lack of memory.
         slow_requests: The number of requests behind `latency_s` during the incident.
+        delay_by_minute: The time in seconds that those requests lost in each minute, by its start in epoch seconds.
         failed_requests: The additional requests that failed, as far as the pod itself counted them.
         failed_probes: The liveness and readiness probes that failed.
         wait_s: The additional time that its pods waited.
@@ -159,6 +160,7 @@ class IncidentVictim(msgspec.Struct, frozen=True, kw_only=True):
     wait_share: tuple[float, float] | None = None
     lost_cache: bool = False
     slow_requests: float = 0.0
+    delay_by_minute: dict[int, float] = {}
     failed_requests: int = 0
     failed_probes: int = 0
     wait_s: float = 0.0

@@ -47,7 +47,7 @@ def tabulate_loss(incidents: Iterable[Incident], since: datetime, until: datetim
 def _split_by_hour(
     incident: Incident, victim: IncidentVictim, share: float, since: datetime, end: datetime
 ) -> Iterator[dict[str, Any]]:
-    """Count each disruption in its hour, and spread the other losses evenly over the incident."""
+    """Count each disruption in its hour, and the delay in its minutes. Spread what has no times over the incident."""
     for disruption in victim.disruptions:
         if not since <= disruption.at < end:
             continue
@@ -55,31 +55,46 @@ def _split_by_hour(
     losses: dict[str, float] = {}
     if errors := victim.failed_requests + victim.failed_probes:
         losses["errors"] = errors
-    if victim.latency_s:
-        usual_s, slow_s = victim.latency_s
-        losses["request_s"] = victim.request_s
-        losses["affected_requests"] = victim.slow_requests
-        losses["usual_latency_s"] = usual_s * victim.slow_requests
-        losses["affected_latency_s"] = slow_s * victim.slow_requests
     if victim.wait_share:
         usual, during = victim.wait_share
         pod_s = victim.wait_s / (during - usual)
         losses |= {"wait_s": victim.wait_s, "affected_pod_s": pod_s}
         losses |= {"usual_wait_s": usual * pod_s, "affected_wait_s": during * pod_s}
+    delays: dict[str, float] = {}
+    if victim.latency_s:
+        usual_s, slow_s = victim.latency_s
+        delays["request_s"] = victim.request_s
+        delays["affected_requests"] = victim.slow_requests
+        delays["usual_latency_s"] = usual_s * victim.slow_requests
+        delays["affected_latency_s"] = slow_s * victim.slow_requests
     since = max(since, incident.start)
     end = min(end, incident.last_seen)
-    while losses and since < end:
+    first_s, last_s = incident.start.timestamp(), incident.last_seen.timestamp()
+    measured_s = sum(delay_s for start, delay_s in victim.delay_by_minute.items() if first_s - 60 < start < last_s)
+    while (losses or delays) and since < end:
         until = min(floor_hour(since) + HOUR, end)
-        part = share * ((until - since) / (incident.last_seen - incident.start))
-        row: dict[str, Any] = {name: part * loss for name, loss in losses.items()}
+        of_time = _share_minutes(since, until) * ((until - since) / (incident.last_seen - incident.start))
+        of_delay = _read_minutes(victim, since, until) / measured_s if measured_s else of_time
+        row: dict[str, Any] = {name: share * of_time.sum() * loss for name, loss in losses.items()}
+        if of_delay.any():
+            row |= {name: share * of_delay.sum() * delay for name, delay in delays.items()}
+        weights = of_delay if row.get("request_s") else of_time
         main_loss = row.get("request_s") or row.get("wait_s") or row.get("errors", 0.0)
-        yield row | {
-            "hour": floor_hour(since),
-            "last_seen": until,
-            "affected_s": (until - since).total_seconds(),
-            "amounts": main_loss * _share_minutes(since, until),
-        }
+        if row:
+            yield row | {
+                "hour": floor_hour(since),
+                "last_seen": until,
+                "affected_s": (until - since).total_seconds(),
+                "amounts": main_loss * weights / weights.sum(),
+            }
         since = until
+
+
+def _read_minutes(victim: IncidentVictim, since: datetime, until: datetime) -> Floats:
+    """Return the delay in each minute of one hour, as far as a time within that hour touches the minute."""
+    starts = int(floor_hour(since).timestamp()) + 60 * np.arange(MINUTES_PER_HOUR)
+    is_touched = (starts + 60 > since.timestamp()) & (starts < until.timestamp())
+    return np.array([victim.delay_by_minute.get(start, 0.0) for start in starts.tolist()]) * is_touched
 
 
 def _share_minutes(since: datetime, until: datetime) -> Floats:

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from diagnosis.facts.circumstances import History
+from diagnosis.harm.loss_rows import cut_loss
 from diagnosis.incidents.history.loss import tabulate_loss
 from diagnosis.incidents.history.occurrences import select_period, update_occurrences
 from diagnosis.proofs.obstacles import describe_finished_job
@@ -55,6 +56,17 @@ def test_loss_is_split_by_hour_and_culprit() -> None:
     assert tabulate_loss([incident], hour - HOUR)["request_s"].to_pylist() == pytest.approx([20, 10, 60, 30])
     [row] = tabulate_loss([build_kill()], hour - HOUR).to_pylist()
     assert (row["kills"], row["restarts"]) == (1, None)
+
+
+def test_delay_falls_into_the_minutes_in_which_it_was_measured() -> None:
+    """The 120 s of delay were 10 s before the hour, and then 0, 20 and 90 s."""
+    hour = floor_hour(UNTIL)
+    start_s = int(hour.timestamp())
+    victim = replace(SLOWED, delay_by_minute={start_s - 60: 10.0, start_s + 60: 20.0, start_s + 120: 90.0})
+    incident = build_kill(start=hour - MINUTE, last_seen=hour + 3 * MINUTE, victims=[victim])
+    loss = tabulate_loss([incident], hour - HOUR)
+    by_minute = [cut_loss(loss, Period(hour + n * MINUTE, hour + (n + 1) * MINUTE)) for n in range(-1, 3)]
+    assert [sum(each["request_s"].to_pylist()) for each in by_minute] == pytest.approx([10, 0, 20, 90], abs=0.2)
 
 
 BRIEF_BURST = build_kill(start=UNTIL - 5 * MINUTE, last_seen=UNTIL, resource=SharedResource.CPU, victims=[SLOWED])
