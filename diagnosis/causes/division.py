@@ -48,7 +48,8 @@ class Estimate:
     Attributes:
         names: Its columns of `HOURLY_LOSS`.
         cost_s: The request time that it cost, including its steady cost.
-        rise_s: The part of that time which is above its usual level.
+        rise_s: The part of that time which is above its usual level, in the minutes in which the windows show it.
+        recorded_s: The same part, in the minutes in which its rows of `HOURLY_LOSS` have it.
         wait_s: The same for waiting, where it has no request time.
         is_acute: When it had an incident.
         exits: The pods that it killed, evicted or restarted.
@@ -58,6 +59,7 @@ class Estimate:
     names: dict[str, str]
     cost_s: Floats
     rise_s: Floats
+    recorded_s: Floats
     wait_s: Floats
     is_acute: Mask
     exits: Floats
@@ -103,7 +105,7 @@ class _EstimateReader:
         of_incidents = is_selected & self._is_incident
         of_fits = is_selected & ~self._is_incident
         lacks_latency = ~(self._amounts["request_s"] > 0)
-        # An incident knows only its total, which is spread as the measured delay is.
+        # The samples of an incident have other times than the windows, so its total follows the measured delay.
         total_s = self._sum("request_s", of_incidents)
         is_during = clock.extend(total_s) > 0
         acute_s = traffic.delay_s * share_of(sum_runs(total_s, is_during), sum_runs(traffic.delay_s, is_during))
@@ -121,10 +123,12 @@ class _EstimateReader:
         fitted_s = self._sum("request_s", of_fits)
         fitted_wait_s = self._sum("wait_s", of_fits & lacks_latency)
         growth = self._measure_growth(names) if of_fits.any() else 0.0
+        fitted_rise_s = np.minimum(_subtract_usual(traffic, fitted_s, traffic.requests), growth * fitted_s)
         return Estimate(
             names=names,
             cost_s=self._sum("request_s", is_selected),
-            rise_s=acute_s + np.minimum(_subtract_usual(traffic, fitted_s, traffic.requests), growth * fitted_s),
+            rise_s=acute_s + fitted_rise_s,
+            recorded_s=total_s + fitted_rise_s,
             wait_s=acute_wait_s
             + np.minimum(_subtract_usual(traffic, fitted_wait_s, traffic.pod_s), growth * fitted_wait_s),
             is_acute=is_during | (acute_wait_s > 0),
@@ -169,7 +173,7 @@ def _estimate_rollout(traffic: Traffic, revisions: Sequence[SlowRevision]) -> Es
     cost_s = traffic.sum(added_s * traffic.row_requests)
     zeros = np.zeros(traffic.clock.count)
     rise_s = _subtract_usual(traffic, cost_s, traffic.requests)
-    return Estimate({"cause": Cause.ROLLOUT.value}, cost_s, rise_s, zeros, zeros > 0, zeros, zeros)
+    return Estimate({"cause": Cause.ROLLOUT.value}, cost_s, rise_s, rise_s, zeros, zeros > 0, zeros, zeros)
 
 
 class Causes:

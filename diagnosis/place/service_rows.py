@@ -117,6 +117,7 @@ class ServiceRows:
         rollout = Origin(Subject(Cause.ROLLOUT, self._service.name))
         if rollout.subject in self._service.causes.estimates and rollout not in certain:
             certain[rollout] = self._select_own(rollout, 0.0 * traffic.delay_s)
+        certain |= self._leave_out_counted(certain)
         for source, delays in ((SERVICES, certain), (RISES, self._select_rises(certain))):
             yield from ((source, self._describe_delay(*each)) for each in delays.items() if each[1].any())
         for origin, errors in self.attribute_failures().items():
@@ -125,10 +126,30 @@ class ServiceRows:
             for source, part in ((SERVICES, errors * is_certain), (RISES, errors * ~is_certain)):
                 yield source, self._to_rows(origin, part, {"errors": sum_hours(part)})
 
+    def _leave_out_counted(self, certain: Mapping[Origin, Floats]) -> dict[Origin, Floats]:
+        """Reduce the inherited delay from a cause that harmed this service too, to fit the measured delay.
+
+        The estimate of that cause compares whole requests, so it already includes their wait for the callee.
+        """
+        estimates = self._service.causes.estimates
+        zeros = np.zeros(self._traffic.clock.count)
+        own = (each.recorded_s for subject, each in estimates.items() if subject.cause is not Cause.ROLLOUT)
+        surplus_s = np.maximum(sum(certain.values(), zeros) + sum(own, zeros) - self._traffic.delay_s, 0.0)
+        reduced = {}
+        for origin, part_s in certain.items():
+            estimate = estimates.get(origin.subject._replace(victim=self._service.name))
+            is_shared = bool(origin.subject.aggressor or origin.subject.node)
+            if origin.calls and is_shared and estimate:
+                counted_s = np.minimum(np.minimum(part_s, surplus_s), estimate.recorded_s)
+                reduced[origin] = part_s - counted_s
+                surplus_s = surplus_s - counted_s
+        return reduced
+
     def _select_rises(self, certain: Mapping[Origin, Floats]) -> dict[Origin, Floats]:
         """Return the delay of each rise that no other row has, divided among the origins that lack some of theirs.
 
-        An incident spreads its total evenly, so the rows are compared with a whole rise, and not with each minute.
+        An incident has finer times than the windows, so the rows are compared with a whole rise. What they lack
+        goes to the minutes in which they lack it.
         A fit has allowed for the load and the time of day, so what exceeds its estimate is not charged to its cause.
         """
         traffic = self._traffic
@@ -139,9 +160,10 @@ class ServiceRows:
         recorded = defaultdict[Origin, Floats](lambda: zeros, certain)
         for subject, estimate in self._service.causes.estimates.items():
             if subject.cause is not Cause.ROLLOUT:  # Its cost is a part of the certain delay.
-                recorded[Origin(subject)] = recorded[Origin(subject)] + estimate.rise_s
+                recorded[Origin(subject)] = recorded[Origin(subject)] + estimate.recorded_s
+        covered_s = sum(recorded.values(), zeros)
         delay_s = sum_runs(traffic.delay_s * traffic.has_risen, is_nearby)
-        missing_s = delay_s - sum_runs(sum(recorded.values(), zeros), is_nearby)
+        missing_s = delay_s - sum_runs(covered_s, is_nearby)
         missing_s *= missing_s >= _MIN_MISSING * delay_s
         if not missing_s.any():
             return {}
@@ -159,9 +181,11 @@ class ServiceRows:
         lacking = {origin: sum_runs(part_s - recorded[origin], is_nearby) for origin, part_s in parts.items()}
         lacking = {origin: each * (each >= MIN_SLOWDOWN * missing_s) for origin, each in lacking.items()}
         scale = np.minimum(share_of(missing_s, sum(lacking.values(), zeros)), 1.0)
+        uncovered_s = np.maximum(traffic.delay_s - covered_s, 0.0)
+        weights = {origin: np.minimum(part_s, uncovered_s) for origin, part_s in parts.items()}
         return {
-            origin: scale * lacking[origin] * share_of(part_s, sum_runs(part_s, is_nearby))
-            for origin, part_s in parts.items()
+            origin: scale * lacking[origin] * share_of(weight, sum_runs(weight, is_nearby))
+            for origin, weight in weights.items()
         }
 
     def _select_own(self, origin: Origin, part_s: Floats) -> Floats:
