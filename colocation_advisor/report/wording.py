@@ -162,7 +162,8 @@ def describe_background(findings: Findings, names: Names, *, is_brief: bool = Fa
         return f"Background, too small to list: some {measure} from {', '.join(largest)}."
     measure = "delay over all requests" if has_latency else "waiting over all pods"
     parts = ", ".join(f"{label} ({format_lost(costs[label])})" for label in largest)
-    return f"Background, too small to list: {format_lost(sum(costs.values()))} of {measure}, most from {parts}."
+    total = format_lost(sum(costs.values()))
+    return f"Background, too brief or too small a share of a victim's time: {total} of {measure}, most from {parts}."
 
 
 def _repeats_delay(finding: Finding) -> bool:

@@ -4,6 +4,7 @@ The answer selects from the list: its findings, its problems and its fixes are t
 the same record. `diagnosis.problems.range_details` adds the table of calls and the facts.
 """
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
@@ -252,6 +253,8 @@ def _build_breakdown(
         sentence = f"the latency of {name} was not measured"
     else:
         reason = _describe_reason(main, measured, names) if main else ""
+        if main and _has_equal(main, answer.all_causes, names):
+            reason = reason.replace("mainly ", "partly ", 1)
         sentence = f"{name} {', and '.join(filter(None, [failures, _describe_latency(measured, reason)]))}"
     for clause in _describe_further_causes(answer.all_causes, main, names):
         sentence += f"; {clause}"
@@ -304,8 +307,8 @@ def _explain_latencies(answer: Findings, measured: RangeDetails) -> Iterator[str
     shown = {each.id: pair for each in answer.all_causes if each.id in ids and (pair := _read_latencies(each))}
     if any(format_duration(usual_s) != usual for usual_s, _ in shown.values()):
         yield (
-            f"The usual {usual} is that of all requests in the range. A problem with another usual latency gives"
-            " what only the affected requests would have taken without its cause."
+            f"The usual {usual} is that of all requests. A problem starts from another figure if it counts only the"
+            " replicas or the minutes that it affected."
         )
 
 
@@ -384,6 +387,13 @@ def _describe_reason(main: Finding, measured: RangeDetails, names: Names) -> str
     if measured.path == [measured.workload]:
         return f"mainly within the service itself, for an unknown reason{describe_fact(main)}"
     return "for an unknown reason; neither the service itself nor one of its calls clearly has most of that time"
+
+
+def _has_equal(main: Finding, findings: Sequence[Finding], names: Names) -> bool:
+    """Return whether another cause has as much of the delay, as far as the two can be told apart."""
+    shares = {share.name: share.lost_s for share in _list_shares(findings, names)}
+    own_s = shares.pop(_name_cause(main, names), 0.0)
+    return any(math.isclose(other_s, own_s, rel_tol=MIN_SLOWDOWN) for other_s in shares.values())
 
 
 def _name_cause(finding: Finding, names: Names) -> str:

@@ -124,11 +124,14 @@ def _select_traffic(loss: pa.Table) -> pa.Table:
     A function's usual latency is what remains without its neighbours, so its other rises are taken off too.
     """
     traffic = loss.filter(pc.field("cause") == Remainder.TRAFFIC.value)
-    functions = traffic.filter(pc.field("source") == "activations")["victim"].cast(pa.string()).unique()
-    rises = loss.filter((pc.field("source") == RISES) & pc.field("victim").isin(functions))
+    rises = loss.filter((pc.field("source") == RISES) & pc.field("victim").isin(_list_functions(traffic)))
     position = rises.schema.get_field_index("usual_latency_s")
     rises = rises.set_column(position, rises.field(position), pc.negate(rises["request_s"]))
     return pa.concat_tables([traffic, rises])
+
+
+def _list_functions(traffic: pa.Table) -> pa.Array:
+    return traffic.filter(pc.field("source") == "activations")["victim"].cast(pa.string()).unique()
 
 
 def _to_time(epoch_s: float) -> datetime:
@@ -178,6 +181,7 @@ class RangeDetails:
         self._traits = {"kernel": history.kernels}
         self._services: dict[str, Service] = {}
         traffic = _select_traffic(loss)
+        self._functions = set(_list_functions(traffic).to_pylist())
         windows, calls = _drop_outside(history, period)
         own = windows.filter(pc.field("workload") == workload)
         if not len(own) or pc.min(own["time"]).as_py() >= period.until:
@@ -239,7 +243,9 @@ class RangeDetails:
         self.attempts = float(traffic.attempts[minutes].sum())
         self._compare_mix(self.mean_s / self.usual_s if self.usual_s else 1.0)
         if np.count_nonzero(traffic.requests[~minutes]) < IMPACT.usual_quantile * np.count_nonzero(traffic.requests):
-            self.notes.append("Little else is stored, so the usual latency may be that of the range.")
+            self.notes.append(
+                "Little else is stored, so the usual latency comes from the range, and may be too high."
+            )
         if not traffic.has_own_latency:
             self.notes.append("It has no latency metric, so these are the times that its callers measured.")
         if self.is_slower:
@@ -247,7 +253,8 @@ class RangeDetails:
             self.table = TimeTable(service, self._services, self.path, minutes)
             self.notes += self.table.notes
         for each in filter(None, map(self._services.get, dict.fromkeys([self.workload, *self.path[-1:]]))):
-            self._add_steady_costs(each)
+            if each.name not in self._functions:  # A function's usual latency has no cost of neighbours in it.
+                self._add_steady_costs(each)
 
     def _add_steady_costs(self, service: Service) -> None:
         usual_s = float(service.traffic.usual_s[self._minutes].sum())

@@ -74,7 +74,7 @@ def test_the_first_sentence_names_a_second_large_cause(url):
 
 def test_a_range_without_earlier_data_has_its_own_usual_latency(url):
     breakdown = httpx.get(f"{url}/v1/findings", params=ask("10:00", "16:00")).json()["breakdown"]
-    assert any("may be that of the range" in note for note in breakdown["notes"])
+    assert any("comes from the range" in note for note in breakdown["notes"])
     # Of 360 minutes, the Job added 40 ms to 12, and the rollout 20 ms to 58.
     assert (breakdown["usual_latency_s"], breakdown["mean_latency_s"]) == pytest.approx(
         (0.02, 0.02 + (12 * 0.04 + 58 * 0.02) / 360)

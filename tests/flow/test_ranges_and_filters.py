@@ -80,5 +80,5 @@ def test_ranges_and_namespaces_agree_with_the_list(seed: int, tmp_path: Path) ->
         filtered = select(ranges[1], victim.partition("/")[0]).explain_workload(store, victim)
         assert filtered.breakdown == parts[1].breakdown
         for answer in (each.breakdown for each in (whole, *parts)):
-            _, marker, blamed = answer.summary.partition("mainly because of ")
+            _, marker, blamed = answer.summary.replace("partly", "mainly").partition("mainly because of ")
             assert not marker or answer.steady_costs or blamed.startswith((answer.shares[0].name, "its calls"))

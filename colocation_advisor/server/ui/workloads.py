@@ -151,9 +151,15 @@ def _render_classes(context: Context, profiles: Sequence[Row]) -> Content:
     yield tiles({capitalize(name): count for name, count in counts.items()})
     state = {name: context.query.get(name) for name in ("search", "table", "sort")}
     links: list[Element | str] = ["Show: "]
+    selected = context.query.get("class")
     for name in counts:
-        links += [context.link(name, "workloads", **state, **{"class": name}), ", "]
-    yield element("p", "", *links, context.link("all", "workloads", **state))
+        if name == selected:
+            links += [element("strong", "", " or ".join(sorted(expand_class(name), reverse=True))), ", "]
+        else:
+            links += [context.link(name, "workloads", **state, **{"class": name}), ", "]
+    yield element(
+        "p", "", *links, context.link("all", "workloads", **state) if selected else element("strong", "", "all")
+    )
     figures = context.snapshot.learning.get(context.cluster, {}).get("classifier", {})
     if figures and not context.selection.is_restricted:
         yield note(describe_classifier(figures))

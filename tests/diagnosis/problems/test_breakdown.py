@@ -13,7 +13,7 @@ import pytest
 
 from diagnosis.findings.harm import add_harm
 from diagnosis.findings.ranking import Evidence, build_findings
-from diagnosis.harm.loss_rows import select_certain
+from diagnosis.harm.loss_rows import cut_loss, select_certain
 from diagnosis.place.dependencies import link_dependencies
 from diagnosis.place.service_rows import measure_services
 from diagnosis.problems.breakdown import explain_range
@@ -94,6 +94,58 @@ def test_background_is_no_main_cause_of_a_range_that_was_not_slower(slow_ms: flo
     estimate |= {"request_s": 0.6 * (slow_ms - 20), "minutes": bytes(10 * [0] + [255] + 49 * [0])}
     answer = ask(API, history, Findings(findings=[NoisyNeighbour(victim=API, aggressor=HOG, slowdown=0.2)]), estimate)
     assert answer.main_cause == main_cause
+
+
+def neighbour_row(victim: str, aggressor: str, request_s: float, source: str = "incidents") -> dict:
+    """Return a row whose delay is spread evenly over `RANGE`."""
+    row = {"hour": RANGE.since, "last_seen": RANGE.until, "source": source, "cause": "neighbour", "resource": "cpu"}
+    return row | {
+        "victim": victim,
+        "aggressor": aggressor,
+        "request_s": request_s,
+        "minutes": bytes(30 * [255] + 30 * [0]),
+    }
+
+
+@pytest.mark.parametrize(("first_s", "word"), [(180, "partly"), (270, "mainly")])
+def test_one_of_two_equal_causes_is_not_the_main_one(first_s: float, word: str) -> None:
+    """The 18,000 requests of the range lost 20 ms each, or 360 s."""
+    delays = {HOG: first_s, "lab/deployment/other": 360 - first_s}
+    findings = Findings(findings=[NoisyNeighbour(victim=API, aggressor=name, slowdown=0.5) for name in delays])
+    rows = [neighbour_row(API, *each) for each in delays.items()]
+    assert f"{word} because of lab/" in ask(API, build_history([pod(API, step(20, 40))]), findings, *rows).summary
+
+
+def test_a_culprit_of_caller_and_callee_is_counted_once() -> None:
+    """The caller lost 360 s, all in its calls. Its own incident has counted 300 s of them."""
+    pods = [pod(FRONT, step(25, 45)), pod(API, step(20, 40), "b")]
+    history = build_history(pods, [call(FRONT, API, step(20, 40))])
+    loss = record_loss(history, neighbour_row(FRONT, HOG, 300), neighbour_row(API, HOG, 360)).to_pandas()
+    assert loss.loc[loss["victim"] == FRONT, "request_s"].sum() == pytest.approx(360)
+
+
+def test_delay_that_an_incident_lacks_stays_in_its_own_minutes() -> None:
+    """Four minutes of 36 ms come just before the incident, which explains all of its own time."""
+    latency_ms = np.where((np.arange(360) >= 176) & (np.arange(360) < 180), 36, step(20, 32))
+    loss = record_loss(build_history([pod(API, latency_ms)]), neighbour_row(API, HOG, 216))
+    before = cut_loss(loss, Period(RANGE.since - HOUR, RANGE.since))
+    assert before.to_pandas()["request_s"].sum() == pytest.approx(4 * 600 * 0.016, rel=0.05)
+
+
+def test_a_function_has_no_steady_cost_in_its_usual_latency() -> None:
+    """A run takes 20 ms alone. A neighbour always adds 10 ms, and 20 ms in the range."""
+    rows = []
+    for number in range(6):
+        added_s = 0.6 * (step(10, 20)[60 * number : 60 * number + 60])
+        row = {"hour": START + number * HOUR, "source": "activations", "victim": API, "requests": 36_000.0}
+        row |= {"latency_s": 720 + added_s.sum()}
+        rows.append(row | {"cause": "traffic", "usual_latency_s": 720.0, "minutes": bytes(60 * [255])})
+        weights = np.rint(255 * added_s / added_s.max()).astype(np.uint8).tobytes()
+        rows.append(row | {"cause": "neighbour", "aggressor": HOG, "request_s": added_s.sum(), "minutes": weights})
+    loss = to_loss_table(pd.DataFrame(rows))
+    findings = Findings(findings=[NoisyNeighbour(victim=API, aggressor=HOG, slowdown=1.0)])
+    answer = explain_range(findings, build_history([pod(API, step(30, 40))]), API, RANGE, loss, WHOLE.until).breakdown
+    assert (answer.usual_latency_s, answer.steady_costs) == (pytest.approx(0.02), [])
 
 
 def test_a_gap_in_the_calls_is_not_the_callers_own_time() -> None:
