@@ -190,6 +190,6 @@ def _fit_to_history(time_range: Period, snapshot: Snapshot, cluster: str) -> Per
         return time_range
     start = min([history.since, *(incident.start for incident in published.read_incidents(snapshot, cluster))])
     if time_range.until <= start:
-        raise BadRange(f"until: the range is older than the history; choose an end after {format_time(start)}")
+        raise BadRange(f"until: the range is older than the history, which begins at {format_time(start)}")
     since = max(time_range.since, start)
     return Period(since, min(time_range.until, history.until) if since < history.until else time_range.until)

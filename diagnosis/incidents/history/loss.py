@@ -94,7 +94,7 @@ def _read_minutes(victim: IncidentVictim, since: datetime, until: datetime) -> F
     """Return the delay in each minute of one hour, as far as a time within that hour touches the minute."""
     starts = int(floor_hour(since).timestamp()) + 60 * np.arange(MINUTES_PER_HOUR)
     is_touched = (starts + 60 > since.timestamp()) & (starts < until.timestamp())
-    return np.array([victim.delay_by_minute.get(start, 0.0) for start in starts.tolist()]) * is_touched
+    return np.where(is_touched, [victim.delay_by_minute.get(start, 0.0) for start in starts.tolist()], 0.0)
 
 
 def _share_minutes(since: datetime, until: datetime) -> Floats:
