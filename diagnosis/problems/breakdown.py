@@ -390,7 +390,7 @@ def _describe_reason(main: Finding, measured: RangeDetails, names: Names) -> str
 
 
 def _has_equal(main: Finding, findings: Sequence[Finding], names: Names) -> bool:
-    """Return whether another cause has as much of the delay, as far as the two can be told apart."""
+    """Return whether another cause has as much of the delay, within the precision of the shares."""
     shares = {share.name: share.lost_s for share in _list_shares(findings, names)}
     own_s = shares.pop(_name_cause(main, names), 0.0)
     return any(math.isclose(other_s, own_s, rel_tol=MIN_SLOWDOWN) for other_s in shares.values())
