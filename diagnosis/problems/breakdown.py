@@ -4,7 +4,6 @@ The answer selects from the list: its findings, its problems and its fixes are t
 the same record. `diagnosis.problems.range_details` adds the table of calls and the facts.
 """
 
-import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
@@ -253,7 +252,7 @@ def _build_breakdown(
         sentence = f"the latency of {name} was not measured"
     else:
         reason = _describe_reason(main, measured, names) if main else ""
-        if main and _has_equal(main, answer.all_causes, names):
+        if main and _has_rival(main, answer.all_causes, names):
             reason = reason.replace("mainly ", "partly ", 1)
         sentence = f"{name} {', and '.join(filter(None, [failures, _describe_latency(measured, reason)]))}"
     for clause in _describe_further_causes(answer.all_causes, main, names):
@@ -389,11 +388,11 @@ def _describe_reason(main: Finding, measured: RangeDetails, names: Names) -> str
     return "for an unknown reason; neither the service itself nor one of its calls clearly has most of that time"
 
 
-def _has_equal(main: Finding, findings: Sequence[Finding], names: Names) -> bool:
-    """Return whether another cause has as much of the delay, within the precision of the shares."""
+def _has_rival(main: Finding, findings: Sequence[Finding], names: Names) -> bool:
+    """Return whether another cause has at least as much of the delay, within the precision of the shares."""
     shares = {share.name: share.lost_s for share in _list_shares(findings, names)}
     own_s = shares.pop(_name_cause(main, names), 0.0)
-    return any(math.isclose(other_s, own_s, rel_tol=MIN_SLOWDOWN) for other_s in shares.values())
+    return any(other_s >= (1 - MIN_SLOWDOWN) * own_s for other_s in shares.values())
 
 
 def _name_cause(finding: Finding, names: Names) -> str:

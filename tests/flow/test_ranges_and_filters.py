@@ -81,4 +81,4 @@ def test_ranges_and_namespaces_agree_with_the_list(seed: int, tmp_path: Path) ->
         assert filtered.breakdown == parts[1].breakdown
         for answer in (each.breakdown for each in (whole, *parts)):
             _, marker, blamed = answer.summary.replace("partly", "mainly").partition("mainly because of ")
-            assert not marker or answer.steady_costs or blamed.startswith((answer.shares[0].name, "its calls"))
+            assert not marker or blamed.startswith((answer.shares[0].name, "its calls"))

@@ -116,6 +116,19 @@ def test_one_of_two_equal_causes_is_not_the_main_one(first_s: float, word: str) 
     assert f"{word} because of lab/" in ask(API, build_history([pod(API, step(20, 40))]), findings, *rows).summary
 
 
+def test_a_rise_below_a_steady_cost_is_not_called_the_main_share() -> None:
+    """One neighbour always adds 30 ms, or 540 s in the range. Another adds 20 ms only then, or 360 s."""
+    steady = "lab/deployment/steady"
+    rows = [neighbour_row(API, HOG, 360)]
+    for hour in (START + number * HOUR for number in range(6)):
+        whole_hour = {"hour": hour, "last_seen": hour + HOUR, "minutes": bytes(60 * [255])}
+        rows.append(neighbour_row(API, steady, 1080, "windows") | whole_hour)
+    findings = Findings(findings=[NoisyNeighbour(victim=API, aggressor=name, slowdown=0.5) for name in (HOG, steady)])
+    answer = ask(API, build_history([pod(API, step(50, 70))]), findings, *rows)
+    assert [share.lost_s for share in answer.shares] == pytest.approx([540, 360])
+    assert "partly because of lab/solver; 60 % of the delay came from lab/steady" in answer.summary
+
+
 def test_a_culprit_of_caller_and_callee_is_counted_once() -> None:
     """The caller lost 360 s, all in its calls. Its own incident has counted 300 s of them."""
     pods = [pod(FRONT, step(25, 45)), pod(API, step(20, 40), "b")]
