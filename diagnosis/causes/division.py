@@ -22,7 +22,7 @@ import pyarrow.compute as pc
 
 from diagnosis.facts.conditions import Conditions
 from diagnosis.harm.loss_rows import NAMES
-from diagnosis.harm.traffic import MIN_SLOWDOWN, QUEUEING, Measurements, Traffic, share_of, sum_runs
+from diagnosis.harm.traffic import MIN_SLOWDOWN, QUEUEING, Measurements, Traffic, share_of, spread_over_runs, sum_runs
 from diagnosis.incidents.history.loss import SOURCE as INCIDENTS
 from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import decode_dictionaries, to_floats, to_frame, to_mask, to_micros
@@ -108,7 +108,10 @@ class _EstimateReader:
         # The samples of an incident have other times than the windows, so its total follows the measured delay.
         total_s = self._sum("request_s", of_incidents)
         is_during = clock.extend(total_s) > 0
-        acute_s = traffic.delay_s * share_of(sum_runs(total_s, is_during), sum_runs(traffic.delay_s, is_during))
+        acute_s = spread_over_runs(total_s, traffic.delay_s, is_during)
+        # A row without minutes says only that its delay was somewhere in its hour.
+        undated_s = self._sum("request_s", of_incidents & ~self._index.is_exact)
+        stored_s = total_s - undated_s + spread_over_runs(undated_s, traffic.delay_s * traffic.has_risen, is_during)
         acute_wait_s = clock.extend(self._sum("wait_s", of_incidents & lacks_latency))
         is_during |= acute_wait_s > 0
         # An incident compares with its own start, which can be calmer than usual.
@@ -128,7 +131,7 @@ class _EstimateReader:
             names=names,
             cost_s=self._sum("request_s", is_selected),
             rise_s=acute_s + fitted_rise_s,
-            recorded_s=total_s + fitted_rise_s,
+            recorded_s=stored_s + fitted_rise_s,
             wait_s=acute_wait_s
             + np.minimum(_subtract_usual(traffic, fitted_wait_s, traffic.pod_s), growth * fitted_wait_s),
             is_acute=is_during | (acute_wait_s > 0),

@@ -11,7 +11,8 @@ from typing import Final, NamedTuple
 import numpy as np
 import pandas as pd
 
-from diagnosis.harm.traffic import MIN_SLOWDOWN, Gauge, Traffic, share_of
+from diagnosis.harm.traffic import MIN_SLOWDOWN, Gauge, Traffic, share_of, sum_runs
+from diagnosis.harm.usual_level import CLEAR_SDS
 from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import factorize_rows, to_codes, to_frame, to_micros, unique_strings
 from featurestore.numeric.coincidence import MARGIN_S
@@ -92,6 +93,18 @@ class Conditions:
         return traffic.compare(traffic.cpu_s * is_measured, traffic.attempts * is_measured)
 
     @cached_property
+    def _clear_cpu_rise(self) -> Floats:
+        """The `log_rise` of `cpu_time` in the runs of minutes in which it is no chance.
+
+        A pod also uses CPU between requests, so the time for each of n requests varies by about 1 / sqrt(n).
+        """
+        cpu = self.cpu_time
+        is_above = cpu.log_rise > 0
+        usual_s = sum_runs(cpu.usual * cpu.weight, is_above)
+        rise = share_of(sum_runs(cpu.total, is_above) - usual_s, usual_s)
+        return cpu.log_rise * (rise * np.sqrt(sum_runs(cpu.weight, is_above)) > CLEAR_SDS)
+
+    @cached_property
     def _stretch(self) -> Gauge:
         """The time spent running or waiting for other pods, for each CPU second.
 
@@ -120,7 +133,7 @@ class Conditions:
         )
         # Pods share cores and caches, so the same work needs up to twice the CPU time on a full node.
         added_load = share_of(added_cores, self._average(self._capacity).value)
-        cpu_rise = self.cpu_time.log_rise
+        cpu_rise = self._clear_cpu_rise
         if has_slow_revision.any():
             cpu_rise = np.maximum(cpu_rise - np.median(cpu_rise[has_slow_revision]) * has_slow_revision, 0.0)
         log_rise = waiting + np.minimum(cpu_rise, added_load)

@@ -86,6 +86,11 @@ def sum_runs(values: Floats | Mask, is_member: Mask) -> Floats:
     return np.asarray(np.bincount(run, values)[run] * is_member, np.float64)
 
 
+def spread_over_runs(values: Floats, weights: Floats, is_member: Mask) -> Floats:
+    """Divide the sum of each run of consecutive members among its minutes, in proportion to some weights."""
+    return weights * share_of(sum_runs(values, is_member), sum_runs(weights, is_member))
+
+
 class Clock:
     """The minutes of all hours that some windows touch.
 

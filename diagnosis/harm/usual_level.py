@@ -23,9 +23,9 @@ REACH: Final = DAY / (1 - IMPACT.usual_quantile)
 #: A history gets the longest of these blocks, in minutes, of which it has enough.
 _BLOCK_LENGTHS: Final = (10, 5, 2, 1)
 _MIN_BLOCKS: Final = 12
-#: A burst is this many standard deviations above the lower quartile of its hour. Noise alone reaches that in one of a
-#: thousand minutes.
-_BURST_SDS: Final = 3.75
+#: A rise is clear from this many standard deviations on. A burst is measured from the lower quartile of its hour,
+#: where noise alone reaches that in one of a thousand minutes.
+CLEAR_SDS: Final = 3.75
 #: The lower quartile of the absolute difference between two standard normal values.
 _QUARTILE_OF_STEPS: Final = 0.45
 
@@ -97,7 +97,7 @@ def flag_rises(total: Floats, usual: Floats, min_rise: float, window: int) -> Ma
     run = np.cumsum(np.diff(is_above, prepend=False))
     lengths = np.maximum(np.bincount(run), 1)
     standard_error = _measure_noise(rise) / np.sqrt(np.maximum(lengths / window, 1.0))
-    is_clear = np.bincount(run, rise) / lengths > _BURST_SDS * standard_error
+    is_clear = np.bincount(run, rise) / lengths > CLEAR_SDS * standard_error
     is_large = np.bincount(run, total[known]) >= (1 + min_rise) * np.bincount(run, usual[known])
     is_flagged = np.zeros(len(total), bool)
     is_flagged[known] = is_above & (is_clear & is_large)[run]
@@ -129,4 +129,4 @@ def flag_bursts(total: Floats, count: Floats, hour: Ints) -> tuple[Mask, Mask]:
     rise = np.zeros(len(total))
     rise[is_known] = values - values[np.lexsort((values, hour))][position]
     is_high = rise > np.log1p(IMPACT.own_cause)
-    return is_high, is_high & (rise > _BURST_SDS * _measure_noise(values))
+    return is_high, is_high & (rise > CLEAR_SDS * _measure_noise(values))

@@ -113,3 +113,35 @@ def test_a_known_culprit_that_returns_without_an_incident_is_no_busy_cluster(bus
     rows = to_frame(measure_services(windows, loss, START))
     later = rows[(rows["hour"] == START + 5 * HOUR) & (rows["cause"] != "traffic")]
     assert later.groupby("cause")["request_s"].sum().to_dict() == pytest.approx({cause: 720}, rel=0.05)
+
+
+@pytest.mark.parametrize(("first", "stop"), [(230, 240), (200, 215), (180, 185)])
+def test_an_incident_that_was_stored_without_minutes_is_not_counted_again(first: int, stop: int) -> None:
+    """An earlier release stored only its hour and its last minute. It has all the delay, 48 s in each minute."""
+    incident = {"source": "incidents", "cause": "neighbour", "aggressor": "batch/job/sort", "resource": "cpu"}
+    incident |= {"request_s": 48.0 * (stop - first), "last_seen": START + stop * HOUR / 60, "minutes": None}
+    assert measure(range(first, stop), 3, incident, source="rises").empty
+
+
+def measure_beside_a_busy_pod(rate: float, cpu_factor: float) -> dict[str, float]:
+    """Web is half as slow again for 20 minutes, in which it happens to get a little less than its usual requests."""
+    is_slow = np.isin(np.arange(360), range(200, 220))
+    requests = np.random.default_rng(3).poisson(rate, 360).astype(float)
+    requests[is_slow] = rate - 0.4 * np.sqrt(rate)
+    common = {"time": pd.date_range(START, periods=360, freq="min"), "node": "a", "node_cpu_cores": 4.0}
+    web = {"workload": WEB, "pod": "web", "cpu_cores": 0.3 * np.where(is_slow, cpu_factor, 1), "requests": requests}
+    web["latency_sum_s"] = requests * 0.02 * np.where(is_slow, 1.5, 1)
+    other = {"workload": "batch/deployment/other", "pod": "other", "cpu_cores": np.where(is_slow, 3.0, 0.05)}
+    windows, _ = convert_windows(pd.concat([pd.DataFrame(common | pod) for pod in (web, other)], ignore_index=True))
+    rows = to_frame(measure_services(windows, to_loss_table(pd.DataFrame()), START))
+    return rows[rows["cause"] != "traffic"].groupby("cause")["request_s"].sum().to_dict()
+
+
+@pytest.mark.parametrize("rate", [4, 15, 100])
+def test_a_chance_rise_in_the_cpu_time_of_a_request_is_no_busy_cluster(rate: float) -> None:
+    assert list(measure_beside_a_busy_pod(rate, cpu_factor=1)) == ["unexplained"]
+
+
+@pytest.mark.parametrize("rate", [100, 600])
+def test_requests_that_need_clearly_more_cpu_time_on_a_busier_node_show_a_busy_cluster(rate: float) -> None:
+    assert list(measure_beside_a_busy_pod(rate, cpu_factor=1.5)) == ["crowding"]
