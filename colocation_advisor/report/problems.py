@@ -233,9 +233,8 @@ def _count_problems(findings: Findings, problems: Sequence[ProblemCard]) -> str:
     if findings.inventory and findings.inventory.awaiting_trust:
         return "The result is incomplete, because exporters in the namespace default were ignored."
     if any(finding.harm.has_loss for finding in findings.background):
-        return (
-            f"No problem in {format_duration(86_400 * findings.days)}. The harm that was found is too small to list."
-        )
+        length = format_duration(86_400 * findings.days)
+        return f"No problem in {length}. The harm that was found is too brief or too small to list."
     if count := sum(not incident.concerns_one_pod for incident in findings.incidents):
         return f"{count_noun(count, 'incident')} occurred, but no neighbour can be named as the culprit."
     if findings.findings:

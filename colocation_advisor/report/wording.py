@@ -159,7 +159,7 @@ def describe_background(findings: Findings, names: Names, *, is_brief: bool = Fa
         return ""
     if is_brief:
         measure = "delay" if has_latency else "waiting"
-        return f"Background, too small to list: some {measure} from {', '.join(largest)}."
+        return f"Background, too brief or too small to list: some {measure} from {', '.join(largest)}."
     measure = "delay over all requests" if has_latency else "waiting over all pods"
     parts = ", ".join(f"{label} ({format_lost(costs[label])})" for label in largest)
     total = format_lost(sum(costs.values()))

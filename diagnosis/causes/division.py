@@ -107,12 +107,15 @@ class _EstimateReader:
         lacks_latency = ~(self._amounts["request_s"] > 0)
         # The samples of an incident have other times than the windows, so its total follows the measured delay.
         total_s = self._sum("request_s", of_incidents)
-        is_during = clock.extend(total_s) > 0
+        total_wait_s = self._sum("wait_s", of_incidents & lacks_latency)
+        growth = self._measure_growth(names)
+        has_begun = self._flag_begun(total_s + total_wait_s > 0, growth >= MIN_SLOWDOWN)
+        is_during = (clock.extend(total_s) > 0) & has_begun
         acute_s = spread_over_runs(total_s, traffic.delay_s, is_during)
         # A row without minutes says only that its delay was somewhere in its hour.
         undated_s = self._sum("request_s", of_incidents & ~self._index.is_exact)
         stored_s = total_s - undated_s + spread_over_runs(undated_s, traffic.delay_s * traffic.has_risen, is_during)
-        acute_wait_s = clock.extend(self._sum("wait_s", of_incidents & lacks_latency))
+        acute_wait_s = clock.extend(total_wait_s) * has_begun
         is_during |= acute_wait_s > 0
         # An incident compares with its own start, which can be calmer than usual.
         if names["resource"] == "cpu" and traffic.wait_s.any():
@@ -125,7 +128,7 @@ class _EstimateReader:
         acute_wait_s += clock.sum(clock.spread(exit_s, settling_s), settling_s)
         fitted_s = self._sum("request_s", of_fits)
         fitted_wait_s = self._sum("wait_s", of_fits & lacks_latency)
-        growth = self._measure_growth(names) if of_fits.any() else 0.0
+        growth = clock.extend(growth)
         fitted_rise_s = np.minimum(_subtract_usual(traffic, fitted_s, traffic.requests), growth * fitted_s)
         return Estimate(
             names=names,
@@ -139,16 +142,24 @@ class _EstimateReader:
             errors=self._sum("errors", of_incidents),
         )
 
-    def _measure_growth(self, names: dict[str, str]) -> Floats | float:
-        """Return the share of a neighbour's usage next to the victim that is above its usual level."""
+    def _flag_begun(self, is_incident: Mask, has_grown: Mask) -> Mask:
+        """Flag the minutes of incidents and those around them, but none before the culprit's usage had grown."""
+        is_nearby = self._traffic.clock.extend(is_incident.astype(float)) > 0
+        position = 1 + np.arange(len(is_nearby))
+        last_active = np.maximum.accumulate(position * (is_incident | has_grown))
+        last_outside = np.maximum.accumulate(position * ~is_nearby)
+        return np.asarray(last_active > last_outside)
+
+    def _measure_growth(self, names: dict[str, str]) -> Floats:
+        """Return the share of a neighbour's usage next to the victim above its usual level, or 1 if unknown."""
+        traffic = self._traffic
         column = USAGE_COLUMNS.get(names["resource"])
         if column is None or names["aggressor"] not in self._cluster.workloads:
-            return 1.0
-        traffic = self._traffic
+            return np.ones(traffic.clock.count)
         usage = self._cluster.measure_nearby(names["aggressor"], column, traffic)
         if not usage.any():
-            return 1.0
-        return traffic.clock.extend(share_of(_subtract_usual(traffic, usage, traffic.pod_s), usage))
+            return np.ones(traffic.clock.count)
+        return share_of(_subtract_usual(traffic, usage, traffic.pod_s), usage)
 
 
 def select_estimates(loss: pa.Table) -> pa.Table:

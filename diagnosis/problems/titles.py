@@ -238,10 +238,10 @@ def describe_consequences(problem: Problem, findings: Sequence[Finding], names: 
     """Say what else happened only while a problem's cause was active, given all its findings, or return ""."""
     consequences = [each for each in findings if each.id in problem.consequences and not each.is_background]
     pairs = [each for each in findings if isinstance(each, NoisyNeighbour) and each.incidents and not each.is_solved]
-    slowed = [each for each in consequences if not each.incidents]
-    slowed += [pair for pair in pairs if (pair.remote_slowdown or 0.0) >= IMPACT.own_cause]
+    elsewhere = {pair.victim for pair in pairs if (pair.remote_slowdown or 0.0) >= IMPACT.own_cause}
+    slowed = {each.victim for each in consequences if not each.incidents} - elsewhere
     hurt = {each.victim for each in consequences if each.incidents}.difference(problem.victims)
-    groups = {"suffered": hurt, "slowed down on all nodes": {each.victim for each in slowed}}
+    groups = {"suffered": hurt, "slowed down on all nodes": slowed, "also slowed down on other nodes": elsewhere}
     callers = {each.victim for each in findings if isinstance(each, Dependency) and not each.is_consequence}
     clauses = []
     for verb, group in groups.items():
@@ -361,7 +361,10 @@ def describe_part(finding: Finding) -> str:
     whole = format_duration_change(*whole_s)
     if whole == format_duration_change(harm.usual_latency_s, harm.latency_s):
         return effect
-    return f"{effect} (all causes of the problem: {whole})"
+    # Other causes can add mildly delayed requests, and so lower the mean.
+    is_larger = whole_s[1] / whole_s[0] > harm.latency_s / harm.usual_latency_s
+    scope = "all causes of the problem" if is_larger else "mean of all requests that the problem delayed"
+    return f"{effect} ({scope}: {whole})"
 
 
 def describe_harm(harm: Harm) -> str:

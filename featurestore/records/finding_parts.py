@@ -216,7 +216,8 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
         chart: The same over time, if the latency was measured.
         place: The deepest workload or backend in which most of the added time was spent, if there is one.
         facts: What changed there. None if the place has no measurements, as an external backend.
-        main_cause: The key of `lost_s` for the largest of the `shares`, or None if nothing notable was lost.
+        main_cause: The key of `lost_s` for the largest of the `shares`, or None if nothing notable was lost. A steady
+            cost is a part of the usual latency, so it does not count in a range that was slower than that.
         lost_s: The request seconds that were lost, divided among ``neighbours``, ``slow_node``,
             ``slow_replica``, ``overcommitted_node``, ``cpu_limit``, ``outside_pods``, ``rollout``, ``dependency``,
             ``own_load`` and ``unexplained``.

@@ -134,7 +134,10 @@ def _draw_labels(places: Mapping[str, tuple[float, float]], shorten: Callable[[s
     labelled: list[tuple[float, float]] = []
     for name in sorted(places, key=lambda name: -math.hypot(*places[name]))[:_MAX_LABELS]:
         x, y = places[name]
-        if all(abs(x - other[0]) > _LABEL_GAPS[0] or abs(y - other[1]) > _LABEL_GAPS[1] for other in labelled):
-            labelled.append((x, y))
-            anchor, offset = ("end", -8) if x > 0.5 else ("start", 8)
-            yield element("text", "name", shorten(name), x=_to_x(x), dx=offset, y=_to_y(y) + 4, text_anchor=anchor)
+        for height in (y, y - _LABEL_GAPS[1] / 2, y + _LABEL_GAPS[1] / 2):  # Beside the dot, below it or above it.
+            if all(abs(x - at[0]) > _LABEL_GAPS[0] or abs(height - at[1]) > _LABEL_GAPS[1] for at in labelled):
+                labelled.append((x, height))
+                anchor, offset = ("end", -8) if x > 0.5 else ("start", 8)
+                position = {"x": _to_x(x), "dx": offset, "y": _to_y(height) + 4}
+                yield element("text", "name", shorten(name), text_anchor=anchor, **position)
+                break

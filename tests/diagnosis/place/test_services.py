@@ -145,3 +145,27 @@ def test_a_chance_rise_in_the_cpu_time_of_a_request_is_no_busy_cluster(rate: flo
 @pytest.mark.parametrize("rate", [100, 600])
 def test_requests_that_need_clearly_more_cpu_time_on_a_busier_node_show_a_busy_cluster(rate: float) -> None:
     assert list(measure_beside_a_busy_pod(rate, cpu_factor=1.5)) == ["crowding"]
+
+
+@pytest.mark.parametrize(
+    ("idle_cores", "culprit_start", "first_minute"), [(0, 200, 20), (0.05, 200, 20), (0, 199, 19)]
+)
+def test_a_culprit_causes_no_delay_before_it_is_busy(
+    idle_cores: float, culprit_start: int, first_minute: int
+) -> None:
+    """Web is slow from 03:19 on. The incident begins at 03:20, and lacks a part of the delay."""
+    minute = np.arange(360)
+    common = {"time": pd.date_range(START, periods=360, freq="min"), "node": "a", "node_cpu_cores": 4.0}
+    web = {"workload": WEB, "pod": "web", "cpu_cores": 0.2, "requests": 600.0}
+    web["latency_sum_s"] = np.where((minute >= 199) & (minute < 204), 36.0, 12.0)
+    hog = {"workload": "batch/deployment/hog", "pod": "hog"}
+    hog["cpu_cores"] = np.where((minute >= culprit_start) & (minute < 204), 3.7, idle_cores)
+    windows, _ = convert_windows(pd.concat([pd.DataFrame(common | pod) for pod in (web, hog)], ignore_index=True))
+    incident = {"hour": START + 3 * HOUR, "source": "incidents", "victim": WEB, "cause": "neighbour"}
+    incident |= {"aggressor": hog["workload"], "resource": "cpu", "request_s": 72.0}
+    loss = to_loss_table(pd.DataFrame([incident | {"minutes": bytes(20 * [0] + 4 * [255] + 36 * [0])}]))
+    rows = to_frame(measure_services(windows, loss, START))
+    assert rows["request_s"].sum() + 72 == pytest.approx(5 * 24)
+    assert (
+        min(np.flatnonzero(list(each))[0] for each in rows.query("cause == 'neighbour'")["minutes"]) == first_minute
+    )
