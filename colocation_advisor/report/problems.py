@@ -220,6 +220,14 @@ def describe_result(findings: Findings, problems: Sequence[ProblemCard]) -> str:
     return breakdown.summary
 
 
+def _harmed_only_at_other_times(findings: Findings, members: Sequence[Finding]) -> bool:
+    """Return whether a problem has no measured harm in the reported period, but is known from outside it."""
+    if not (findings.since and findings.until) or any(each.harm.has_loss for each in members):
+        return False
+    times = [time for each in members for time in (each.first_seen, each.last_seen) if time]
+    return any(not findings.since <= time <= findings.until for time in times)
+
+
 def _count_problems(findings: Findings, problems: Sequence[ProblemCard]) -> str:
     if findings.gaps == [(findings.since, findings.until)]:
         return "There is no data in this range."
@@ -229,7 +237,15 @@ def _count_problems(findings: Findings, problems: Sequence[ProblemCard]) -> str:
             count_noun(count, label) if label == Severity.WARNING else f"{count:,} {label}"
             for label, count in counts.items()
         )
-        return f"{count_noun(len(problems), 'problem')} in {format_duration(86_400 * findings.days)}: {parts}."
+        length = format_duration(86_400 * findings.days)
+        by_id = {finding.id: finding for finding in findings.all_causes}
+        groups = ([by_id[name] for name in card.problem.findings] for card in problems)
+        harmless = sum(_harmed_only_at_other_times(findings, members) for members in groups)
+        if harmless:
+            harmful = f"{len(problems) - harmless:,} of them" if harmless < len(problems) else "none"
+            known = count_noun(len(problems), "known problem")
+            return f"{known}: {parts}. In this period of {length}, {harmful} did measurable harm."
+        return f"{count_noun(len(problems), 'problem')} in {length}: {parts}."
     if findings.inventory and findings.inventory.awaiting_trust:
         return "The result is incomplete, because exporters in the namespace default were ignored."
     if any(finding.harm.has_loss for finding in findings.background):

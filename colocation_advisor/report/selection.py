@@ -107,7 +107,8 @@ class Selection:
                 return full
         if respell_name(name) in visible:
             return respell_name(name)
-        raise BadInput(f"{parameter}: there is no such workload; {suggest_workloads(name, visible)}")
+        scope = f" in the namespace {self.namespace.name}" if self.namespace else ""
+        raise BadInput(f"{parameter}: there is no such workload{scope}; {suggest_workloads(name, visible)}")
 
     def explain_workload(self, store: Store, workload: str, findings: Findings | None = None) -> Findings:
         """Apply `explain_range` to a workload that the user may see. The namespace does not change the answer.

@@ -137,10 +137,10 @@ def add_harm(findings: Findings, loss: pa.Table, period: Period) -> Findings:
     hours = select_loss(loss, period).select(HOURLY_LOSS.names)
     inside = cut_loss(hours, period, findings.incidents)
     summed = date_rises(add_callers_cost(sum_harm(add_rises(findings, inside), inside, period)))
-    if inside is not hours:  # An impact is a share of a whole hour, also in a range of a few minutes.
-        inside = pa.concat_tables([inside.filter(~_IS_TRAFFIC), hours.filter(_IS_TRAFFIC)])
     proofs = {finding.id: finding.proof for finding in summed.all_causes}
-    return join_ratings(summed, rate_harm(summed.all_causes, inside, proofs), assessed)
+    return join_ratings(
+        summed, rate_harm(summed.all_causes, inside, proofs, None if inside is hours else hours), assessed
+    )
 
 
 def sum_harm(findings: Findings, loss: pa.Table, period: Period) -> Findings:

@@ -15,7 +15,7 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from diagnosis.harm.loss_rows import index_subjects, select_causes
+from diagnosis.harm.loss_rows import index_subjects, select_causes, select_traffic
 from diagnosis.harm.traffic import group_rows, share_of
 from diagnosis.incidents.history.loss import SOURCE as INCIDENTS
 from featurestore.array_types import Floats, Ints, Mask
@@ -355,11 +355,16 @@ class _LossColumns:
 
 
 class Delays:
-    """Measures the delay of any of some findings that have one victim, given rows of `HOURLY_LOSS`."""
+    """Measures the delay of any of some findings that have one victim, given rows of `HOURLY_LOSS`.
 
-    def __init__(self, findings: Iterable[Finding], loss: pa.Table) -> None:
-        victims = pa.array({finding.victim for finding in findings}, pa.string())
-        loss = select_causes(loss.filter(pc.is_in(loss["victim"], victims)), [*Cause, Remainder.TRAFFIC])
+    If the rows are cut to some minutes, the usual time comes from those of the `whole` hours.
+    """
+
+    def __init__(self, findings: Iterable[Finding], loss: pa.Table, whole: pa.Table | None = None) -> None:
+        is_victim = pc.field("victim").isin(pa.array({finding.victim for finding in findings}, pa.string()))
+        loss = loss.filter(is_victim)
+        traffic = select_traffic(loss if whole is None else whole.filter(is_victim))
+        loss = pa.concat_tables([select_causes(loss, list(Cause)), traffic]).unify_dictionaries()
         self._columns = columns = _LossColumns(loss)
         self._rows_of_victim = group_rows(loss, "victim")
         subjects, subject = index_subjects(select_causes(loss, list(Cause)))

@@ -44,10 +44,15 @@ class Rating(NamedTuple):
     own: Slowdown | None = None
 
 
-def rate_harm(findings: Sequence[Finding], loss: pa.Table, proofs: Mapping[str, Proof | None]) -> dict[str, Rating]:
-    """Return the ratings by ID, given the findings' harm, the rows from which it is summed, and their proofs."""
+def rate_harm(
+    findings: Sequence[Finding], loss: pa.Table, proofs: Mapping[str, Proof | None], whole: pa.Table | None = None
+) -> dict[str, Rating]:
+    """Return the ratings by ID, given the findings' harm, the rows from which it is summed, and their proofs.
+
+    An impact is a share of a whole hour, so rows that are cut to some minutes need those of the `whole` hours too.
+    """
     members = group_findings(findings)
-    delays = Delays(findings, loss)
+    delays = Delays(findings, loss, whole)
     ratings: dict[str, Rating] = {}
     background = defaultdict[str, dict[FindingGroup, Delay]](dict)
     for group, own in members.items():
@@ -149,7 +154,7 @@ def _rate_without_delay(findings: Sequence[Finding]) -> Severity | None:
     """Rate the harm that is no measured delay: lost pods and requests, slow requests, and mere estimates."""
     if any(finding.harm.is_disruptive for finding in findings):
         return Severity.CRITICAL
-    if any(map(_has_slow_tail, findings)):
+    if any(map(has_slow_tail, findings)):
         return Severity.WARNING
     return _pick_worst(map(_rate_estimate, filter(is_only_estimated, findings)))
 
@@ -167,7 +172,8 @@ def _rate_estimate(finding: Finding) -> Severity:
     return Severity.INFO if is_waiting and _is_expected_to_wait(finding.victim) else Severity.WARNING
 
 
-def _has_slow_tail(finding: Finding) -> bool:
+def has_slow_tail(finding: Finding) -> bool:
+    """Return whether a culprit did harm, and raised the share of slow requests enough for a warning."""
     if not isinstance(finding, NoisyNeighbour) or not finding.slow_request_shares or not finding.harm.has_loss:
         return False
     usual, exposed = finding.slow_request_shares

@@ -11,11 +11,20 @@ import pyarrow.compute as pc
 
 from diagnosis.incidents.history.loss import EVENT_COLUMNS, tabulate_loss
 from featurestore.array_types import Ints
-from featurestore.arrow_conversion import factorize_rows, to_codes, to_floats, to_mask, to_micros, unique_strings
+from featurestore.arrow_conversion import (
+    decode_dictionaries,
+    factorize_rows,
+    to_codes,
+    to_floats,
+    to_frame,
+    to_mask,
+    to_micros,
+    unique_strings,
+)
 from featurestore.numeric.minutes import MINUTES_PER_HOUR, MinuteIndex, encode_minutes, to_minute
 from featurestore.records.causes import Cause
 from featurestore.records.findings import Subject, identify_row
-from featurestore.records.hourly_loss import AFFECTED, HOUR, RISES, SUBJECT, floor_hour
+from featurestore.records.hourly_loss import AFFECTED, HOUR, RISES, SUBJECT, Remainder, floor_hour
 from featurestore.records.impact import IMPACT
 from featurestore.records.incidents import Incident
 from pipeline.records import Period
@@ -56,6 +65,28 @@ def select_causes(loss: pa.Table, causes: Collection[str]) -> pa.Table:
 def select_certain(loss: pa.Table) -> pa.Table:
     """Return the rows without those of `RISES`."""
     return filter_loss(loss, pc.invert(pc.is_in(loss["source"], pa.array([RISES]))))
+
+
+def select_traffic(loss: pa.Table) -> pa.Table:
+    """Return the rows of `Remainder.TRAFFIC`, given rows of whole hours.
+
+    A function's row has all the time that remains without its neighbours, so its other rises are taken off here.
+    """
+    traffic = select_causes(loss, [Remainder.TRAFFIC])
+    rises = loss.filter((pc.field("source") == RISES) & pc.field("victim").isin(list_functions(traffic)))
+    if not len(rises):
+        return traffic
+    key = ["victim", "hour", "hours"]
+    rows, of_rises = (to_frame(decode_dictionaries(each.select([*key, "request_s"]))) for each in (traffic, rises))
+    sums = of_rises.groupby(key, dropna=False, as_index=False)["request_s"].sum()
+    risen_s = rows[key].merge(sums, "left", key)["request_s"].fillna(0.0).to_numpy()
+    usual_s = np.maximum(to_floats(traffic["usual_latency_s"]) - risen_s, 0.0)
+    return _set_columns(traffic, {"usual_latency_s": pa.array(usual_s, from_pandas=True)})
+
+
+def list_functions(traffic: pa.Table) -> pa.Array:
+    """Return the names of the functions in rows of `Remainder.TRAFFIC`."""
+    return traffic.filter(pc.field("source") == "activations")["victim"].cast(pa.string()).unique()
 
 
 def cut_loss(loss: pa.Table, period: Period, incidents: Sequence[Incident] = ()) -> pa.Table:

@@ -153,7 +153,9 @@ def _add_fact(finding: Finding, cluster: Findings, measured: RangeDetails) -> Fi
     earliest = measured.measured.since - timedelta(seconds=MARGIN_S)
     if any(each.target == place and earliest <= each.at <= measured.measured.until for each in fixes):
         facts = [each for each in facts if each.kind is not FactKind.ROLLOUT]  # That rollout is no lead.
-    return replace(finding, fact=next(iter(facts), None))
+    since, until = measured.period.since, measured.period.until
+    periods = [(start, end) for start, end in finding.periods if start < until and end > since]
+    return replace(finding, fact=next(iter(facts), None), periods=periods)
 
 
 def _had_parted(finding: Finding, period: Period) -> bool:

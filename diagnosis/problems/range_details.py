@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from diagnosis.causes.division import select_estimates
-from diagnosis.harm.loss_rows import cut_loss
+from diagnosis.harm.loss_rows import cut_loss, list_functions, select_traffic
 from diagnosis.harm.traffic import MIN_SLOWDOWN, Measurements
 from diagnosis.harm.usual_level import REACH
 from diagnosis.place.calls import CallGraph
@@ -26,7 +26,7 @@ from featurestore.arrow_conversion import decode_dictionaries, to_floats, to_fra
 from featurestore.numeric.minutes import to_minute
 from featurestore.records.finding_parts import Fact, SlowRevision, TimeChart
 from featurestore.records.findings import UNKNOWN_BACKEND, Finding, Findings, SlowRollout, Subject
-from featurestore.records.hourly_loss import DAY, HOUR, RISES, Remainder, floor_hour
+from featurestore.records.hourly_loss import DAY, HOUR, floor_hour
 from featurestore.records.impact import IMPACT
 from featurestore.store import queries, window_queries
 from pipeline.formats import format_duration
@@ -118,22 +118,6 @@ def _drop_outside(history: RangeHistory, period: Period) -> tuple[pa.Table, pa.T
     return history.windows.filter(~is_outside), history.calls.filter(~pc.field("time").isin(times))
 
 
-def _select_traffic(loss: pa.Table) -> pa.Table:
-    """Return rows whose sums are each workload's requests, their latency and their usual latency.
-
-    A function's usual latency is what remains without its neighbours, so its other rises are taken off too.
-    """
-    traffic = loss.filter(pc.field("cause") == Remainder.TRAFFIC.value)
-    rises = loss.filter((pc.field("source") == RISES) & pc.field("victim").isin(_list_functions(traffic)))
-    position = rises.schema.get_field_index("usual_latency_s")
-    rises = rises.set_column(position, rises.field(position), pc.negate(rises["request_s"]))
-    return pa.concat_tables([traffic, rises])
-
-
-def _list_functions(traffic: pa.Table) -> pa.Array:
-    return traffic.filter(pc.field("source") == "activations")["victim"].cast(pa.string()).unique()
-
-
 def _to_time(epoch_s: float) -> datetime:
     return datetime.fromtimestamp(epoch_s, UTC)
 
@@ -180,8 +164,8 @@ class RangeDetails:
         self.notes: list[str] = []
         self._traits = {"kernel": history.kernels}
         self._services: dict[str, Service] = {}
-        traffic = _select_traffic(loss)
-        self._functions = set(_list_functions(traffic).to_pylist())
+        traffic = select_traffic(loss)
+        self._functions = set(list_functions(traffic).to_pylist())
         windows, calls = _drop_outside(history, period)
         own = windows.filter(pc.field("workload") == workload)
         if not len(own) or pc.min(own["time"]).as_py() >= period.until:
@@ -219,12 +203,15 @@ class RangeDetails:
         traffic = self._service.traffic
         seconds = traffic.read("seconds")
         end_s = to_micros(traffic.windows["time"]) / 1e6 + seconds
-        is_timed = (traffic.look_up(traffic.attempts) > 0) & (end_s <= self.period.until.timestamp())
+        has_ended = end_s <= self.period.until.timestamp()
+        is_timed = (traffic.look_up(traffic.attempts) > 0) & has_ended
         is_inside = is_timed & (end_s > self.period.since.timestamp())
         if is_inside.any():
             self.measured = Period(_to_time((end_s - seconds)[is_inside].min()), _to_time(end_s[is_inside].max()))
         elif not is_timed.any():
             self.notes.append(_NO_REQUESTS)
+            if has_ended.all() and end_s.max() > self.period.since.timestamp():
+                self.measured = Period(self.period.since, _to_time(end_s.max()))
         elif (self.period.until - self.period.since).total_seconds() < seconds.max():
             shortest = format_duration(seconds.max())
             self.notes.append(f"The range is shorter than a window. Choose a range of at least {shortest}.")

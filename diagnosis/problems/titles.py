@@ -6,6 +6,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from diagnosis.findings.harm import find_main_origin
+from diagnosis.harm.impact import has_slow_tail
 from diagnosis.incidents.shortage_wording import SHORTAGE_WORDING
 from featurestore.records.causes import CAUSES, Cause, Crowd, IncidentCause
 from featurestore.records.finding_parts import ContentionKind, Fact, FactKind, Harm, Severity
@@ -133,7 +134,7 @@ def describe_fact(finding: Finding) -> str:
     """Return the main fact about the place of harm without a known cause, in brackets, or ""."""
     if not isinstance(finding, Dependency | Unexplained) or finding.fact is None:
         return ""
-    return f" (the last time: {finding.fact.text})" if len(finding.periods) > 1 else f" ({finding.fact.text})"
+    return f" (when it last happened: {finding.fact.text})" if len(finding.periods) > 1 else f" ({finding.fact.text})"
 
 
 def describe_origin(finding: Dependency, names: Names) -> str:
@@ -193,6 +194,8 @@ def _describe_function_crowd(problem: Problem, worst: Finding, names: Names) -> 
     else:
         cause = f"neighbours, probably {join_workloads(problem.crowd, names, 2)}" if problem.crowd else "neighbours"
     were = "was" if len(problem.victims) == 1 else "were"
+    if not (worst.harm.has_loss or worst.is_solved):
+        were = "can be"
     victims = join_workloads(problem.victims, names, 1)
     return f"{victims} {were} slowed down by {cause}: {describe_problem_effect(worst)}."
 
@@ -220,7 +223,7 @@ def describe_problem_effect(finding: Finding) -> str:
     shares = finding.slow_request_shares if isinstance(finding, NoisyNeighbour) else None
     is_small = (finding.impact or 0.0) < IMPACT.warning and not remark
     is_raised = finding.severity is Severity.WARNING and (is_small or not harm.request_s)
-    if is_raised and shares and shares[1] > shares[0]:
+    if is_raised and shares and has_slow_tail(finding):
         remark = f"a warning, because slow requests rose: {format_share_change(*shares)}"
     return f"{delay} ({remark})" if remark else delay
 

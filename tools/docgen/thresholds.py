@@ -1,6 +1,7 @@
 """Generate the page of the thresholds that explain what a user sees. The values come from the code."""
 
 from collections.abc import Iterable
+from typing import Final
 
 from diagnosis.incidents import victims
 from diagnosis.incidents.shortages import detection
@@ -9,7 +10,9 @@ from featurestore.records.impact import IMPACT, Spell
 from featurestore.records.interference_classes import MIN_SCORE
 from featurestore.records.verdicts import THRESHOLDS
 from interference.profiles.side_classifier import MAX_DOUBT, MIN_CONFIDENCE
-from pipeline.formats import format_duration, format_share
+from pipeline.formats import count_noun, format_duration, format_share
+
+_TAIL_RISE: Final = count_noun(round(100 * IMPACT.tail_rise), "percentage point")
 
 
 def markdown() -> str:
@@ -31,6 +34,7 @@ A problem's [impact](../explanation/problems.md) is the extra time of its worst 
 | `critical` | The impact is at least {format_share(IMPACT.critical)}. |
 | `warning` | The impact is at least {format_share(IMPACT.warning)}. |
 | `warning` | One replica took {_describe_spells(IMPACT.slow_replica)}. |
+| `warning` | The share of slow requests rose {IMPACT.tail_factor:g}-fold, and by {_TAIL_RISE}. |
 | `info` | The impact is at least {format_share(IMPACT.info)}. |
 
 Smaller harm is background. These exceptions apply:

@@ -224,7 +224,8 @@ def render_workload(context: Context) -> Content:
 def _explain_range(context: Context, name: str) -> tuple[Context, list[Element]]:
     """Return the context with only what harmed a workload in the chosen range, and the answer to show."""
     if not context.owns(name):
-        return context, []
+        may_ask = context.selection.time_range and not context.selection.is_restricted
+        return context, [note("To see why it was slow in this range, clear the namespace above.")] if may_ask else []
     if context.selection.time_range is None:
         return context, [note("To see why it was slow at some time, choose a range above, or drag across a chart.")]
     try:

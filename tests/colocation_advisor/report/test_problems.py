@@ -15,7 +15,7 @@ from colocation_advisor.report.html import render_report
 from colocation_advisor.report.incidents import outline_incidents, tell_incident
 from colocation_advisor.report.markdown import render_markdown
 from colocation_advisor.report.plan_outline import format_gain, outline_action_page
-from colocation_advisor.report.problems import outline_problems
+from colocation_advisor.report.problems import describe_result, outline_problems
 from colocation_advisor.report.terminal import render_summary
 from diagnosis.findings.ranking import Evidence, build_findings
 from diagnosis.incidents.history.loss import tabulate_loss
@@ -328,3 +328,11 @@ def test_a_time_has_its_date_after_a_day(hours_ago: int, has_date: bool) -> None
 def test_the_advice_does_not_send_a_workload_to_its_own_owner() -> None:
     findings = add_plan(report(findings=[replace(SLOW, aggressor="web", slowdown=0.5)]))
     assert findings.plan[0].title.startswith("Spread the replicas of web over more nodes")
+
+
+@pytest.mark.parametrize(("others", "count"), [([], "none"), ([SLOW], "1 of them")])
+def test_the_heading_says_how_many_problems_did_harm_in_a_range(others: list[NoisyNeighbour], count: str) -> None:
+    earlier = replace(KILL, harm=Harm(), last_seen=UNTIL - timedelta(hours=2))
+    findings = report(findings=[earlier, *others], since=UNTIL - timedelta(minutes=5), until=UNTIL)
+    names = {name: name for name in ("db", "leak", "web", "hog")}
+    assert f"5 min, {count} did measurable harm." in describe_result(findings, outline_problems(findings, names))

@@ -374,3 +374,17 @@ def test_a_range_whose_windows_have_expired_is_answered_from_the_record() -> Non
     assert (answer.usual_latency_s, answer.mean_latency_s) == pytest.approx((0.02, 0.04))
     assert answer.lost_s["unexplained"] == pytest.approx(30 * 600 * 0.04)
     assert "means of whole hours" in " ".join(answer.notes)
+
+
+@pytest.mark.parametrize("rise_minute", [5, 45])
+def test_a_function_has_one_usual_latency_on_its_card_and_in_the_answer(rise_minute: int) -> None:
+    """A run takes 20 ms. A neighbour adds 20 ms in the range, and one minute of that hour lost 120 s more."""
+    row = {"hour": RANGE.since, "source": "activations", "victim": API, "requests": 36_000.0, "latency_s": 1200.0}
+    traffic = row | {"cause": "traffic", "usual_latency_s": 840.0, "minutes": bytes(60 * [255])}
+    rise = {"hour": RANGE.since, "source": "rises", "victim": API, "cause": "unexplained", "request_s": 120.0}
+    rise["minutes"] = bytes(255 * (minute == rise_minute) for minute in range(60))
+    loss = to_loss_table(pd.DataFrame([traffic, rise, row | neighbour_row(API, HOG, 360.0, "activations")]))
+    findings = Findings(findings=[NoisyNeighbour(victim=API, aggressor=HOG, slowdown=1.0)])
+    answer = explain_range(findings, build_history([pod(API, step(20, 40))]), API, RANGE, loss, WHOLE.until)
+    assert answer.breakdown.usual_latency_s == pytest.approx(0.02)
+    assert answer.findings[0].worst_times.latency_s == pytest.approx((0.02, 0.04))
