@@ -243,8 +243,8 @@ def _count_problems(findings: Findings, problems: Sequence[ProblemCard]) -> str:
         harmless = sum(_harmed_only_at_other_times(findings, members) for members in groups)
         if harmless:
             harmful = f"{len(problems) - harmless:,} of them" if harmless < len(problems) else "none"
-            known = count_noun(len(problems), "known problem")
-            return f"{known}: {parts}. In this period of {length}, {harmful} did measurable harm."
+            total = count_noun(len(problems), "known problem")
+            return f"{total}: {parts}. In this period of {length}, {harmful} did measurable harm."
         return f"{count_noun(len(problems), 'problem')} in {length}: {parts}."
     if findings.inventory and findings.inventory.awaiting_trust:
         return "The result is incomplete, because exporters in the namespace default were ignored."

@@ -134,7 +134,11 @@ def _draw_labels(places: Mapping[str, tuple[float, float]], shorten: Callable[[s
     labelled: list[tuple[float, float]] = []
     for name in sorted(places, key=lambda name: -math.hypot(*places[name]))[:_MAX_LABELS]:
         x, y = places[name]
-        for height in (y, y - _LABEL_GAPS[1] / 2, y + _LABEL_GAPS[1] / 2):  # Beside the dot, below it or above it.
+        for height in (
+            y,
+            y - _LABEL_GAPS[1] / 2,
+            y + _LABEL_GAPS[1] / 2,
+        ):  # Level with the dot, below it or above it.
             if all(abs(x - at[0]) > _LABEL_GAPS[0] or abs(height - at[1]) > _LABEL_GAPS[1] for at in labelled):
                 labelled.append((x, height))
                 anchor, offset = ("end", -8) if x > 0.5 else ("start", 8)

@@ -123,7 +123,7 @@ def test_an_incident_that_was_stored_without_minutes_is_not_counted_again(first:
     assert measure(range(first, stop), 3, incident, source="rises").empty
 
 
-def measure_beside_a_busy_pod(rate: float, cpu_factor: float) -> dict[str, float]:
+def measure_with_a_busy_neighbour(rate: float, cpu_factor: float) -> dict[str, float]:
     """Web is half as slow again for 20 minutes, in which it happens to get a little less than its usual requests."""
     is_slow = np.isin(np.arange(360), range(200, 220))
     requests = np.random.default_rng(3).poisson(rate, 360).astype(float)
@@ -139,12 +139,12 @@ def measure_beside_a_busy_pod(rate: float, cpu_factor: float) -> dict[str, float
 
 @pytest.mark.parametrize("rate", [4, 15, 100])
 def test_a_chance_rise_in_the_cpu_time_of_a_request_is_no_busy_cluster(rate: float) -> None:
-    assert list(measure_beside_a_busy_pod(rate, cpu_factor=1)) == ["unexplained"]
+    assert list(measure_with_a_busy_neighbour(rate, cpu_factor=1)) == ["unexplained"]
 
 
 @pytest.mark.parametrize("rate", [100, 600])
 def test_requests_that_need_clearly_more_cpu_time_on_a_busier_node_show_a_busy_cluster(rate: float) -> None:
-    assert list(measure_beside_a_busy_pod(rate, cpu_factor=1.5)) == ["crowding"]
+    assert list(measure_with_a_busy_neighbour(rate, cpu_factor=1.5)) == ["crowding"]
 
 
 @pytest.mark.parametrize(
