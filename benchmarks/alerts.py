@@ -15,7 +15,6 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from benchmarks.reporting import Figure
-from benchmarks.simulation.independent import clustersim
 from colocation_advisor import analyze
 from diagnosis.findings.harm import add_harm
 from diagnosis.harm.loss_rows import cut_loss
@@ -26,6 +25,7 @@ from featurestore.records.findings import Findings
 from featurestore.records.incidents import Incident
 from featurestore.records.problems import Alert
 from pipeline.records import Period
+from testbed.simulation.independent import clustersim
 
 SEEDS: Final = "4101,4102"
 _STEP: Final = timedelta(minutes=15)

@@ -31,7 +31,7 @@ from benchmarks.processes import read_memory_mib
 from benchmarks.reporting import Figure
 from benchmarks.serving.webhook import start_server
 from benchmarks.simulated import write_history
-from benchmarks.simulation import cluster
+from testbed.simulation import cluster
 
 SEED = 139
 MAX_GROWTH = 13

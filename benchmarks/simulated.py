@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 from typing import TextIO
 
-from benchmarks.simulation import cluster
+from testbed.simulation import cluster
 
 #: The columns that `colocate import activations` reads.
 COLUMNS = (

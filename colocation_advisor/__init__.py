@@ -12,14 +12,14 @@ from pipeline.package_names import qualify_module
 if TYPE_CHECKING:
     from colocation_advisor import datasets
     from colocation_advisor._analysis import ScanOptions, analyze, scan
-    from colocation_advisor._classifier import InterferenceClassifier
     from colocation_advisor._estimators import FunctionInterferenceModel, NoisyNeighbourModel
     from colocation_advisor._feature_store import FeatureStore
     from colocation_advisor._recommend import recommend
     from colocation_advisor._result import Result
+    from featurestore.records.actions import Action, Change
     from featurestore.records.causes import Cause
-    from featurestore.records.finding_parts import Action, Change
     from featurestore.records.verdicts import Reason, Verdict
+    from interference.classifier import InterferenceClassifier
     from pipeline.errors import BadInput, ColocationError, SourceError
     from rules.recommend import Recommendation
 
@@ -46,14 +46,14 @@ __all__ = [
 ]
 
 _MODULE_BY_NAME = {
-    "Action": "featurestore.records.finding_parts",
+    "Action": "featurestore.records.actions",
     "BadInput": "pipeline.errors",
-    "Cause": "featurestore.records.finding_parts",
-    "Change": "featurestore.records.finding_parts",
+    "Cause": "featurestore.records.causes",
+    "Change": "featurestore.records.actions",
     "ColocationError": "pipeline.errors",
     "FeatureStore": "colocation_advisor._feature_store",
     "FunctionInterferenceModel": "colocation_advisor._estimators",
-    "InterferenceClassifier": "colocation_advisor._classifier",
+    "InterferenceClassifier": "interference.classifier",
     "NoisyNeighbourModel": "colocation_advisor._estimators",
     "Reason": "featurestore.records.verdicts",
     "Recommendation": "rules.recommend",

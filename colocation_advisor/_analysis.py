@@ -18,7 +18,7 @@ from diagnosis.findings.node_map import read_node_map
 from diagnosis.findings.plot_queries import MAX_PLOTS, build_plots
 from featurestore.arrow_conversion import to_frame
 from featurestore.records.hourly_loss import RETENTION
-from featurestore.store.loss_queries import read_loss
+from featurestore.store.tables.loss_queries import read_loss
 from jobs.config import KubernetesSettings
 from jobs.history.findings_update import assess_store
 from jobs.runtime import logs

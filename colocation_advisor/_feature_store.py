@@ -15,10 +15,13 @@ from featurestore.arrow_conversion import to_micros
 from featurestore.features.load_age import MAX_LOAD_AGE
 from featurestore.features.point_in_time import look_up_latest, look_up_node_load
 from featurestore.microseconds import from_micros
-from featurestore.store import arrivals, training_data, view_reader
-from featurestore.store.analyst_views import HISTORIES, NO_REACH, SOURCES, VIEW_NAMES
-from featurestore.store.database import Store
-from featurestore.store.time_ranges import ALL_TIME
+from featurestore.store.engine.database import Store
+from featurestore.store.engine.time_ranges import ALL_TIME
+from featurestore.store.reads import training_data
+from featurestore.store.tables import arrivals
+from featurestore.store.tables.traced_pods import load_subjects
+from featurestore.store.views import view_reader
+from featurestore.store.views.analyst_views import HISTORIES, NO_REACH, SOURCES, VIEW_NAMES
 from jobs.config import load_settings
 from jobs.config.cluster_names import require_known_cluster
 from jobs.runtime import logs
@@ -134,7 +137,8 @@ class FeatureStore:
         features: dict[str, pa.ChunkedArray] = {}
         if "function" in rows:
             history = self._read_profiles(valid_times, known_at)
-            profiles = look_up_latest(history, "workload", _convert_names(rows, "function"), times)
+            names = self._find_functions(_convert_names(rows, "function"), history)
+            profiles = look_up_latest(history, "workload", names, times)
             profiles = profiles.drop_columns(["cluster", "time", "workload", "is_function"])
             features |= {f"function_{name}": profiles[name] for name in profiles.column_names}
         if "node" in rows:
@@ -186,6 +190,15 @@ class FeatureStore:
                 raise _make_late_as_of_error("profile_history", expiry)
             raise _make_expiry_error("profile_history", from_micros(first - 1))
         return profiles
+
+    def _find_functions(self, names: pa.ChunkedArray, history: pa.Table) -> pa.ChunkedArray:
+        """Replace each workload that has one function by that function, if the history has a profile of it."""
+        subjects = self._store.read(lambda con: load_subjects(con, self.cluster))
+        profiled = set(history["workload"].unique().to_pylist())
+        functions = {workload: function for function, workload in subjects.sole.items() if function in profiled}
+        if not functions:
+            return names
+        return pa.chunked_array([[functions.get(name, name) for name in names.to_pylist()]], pa.string())
 
     def _find_expiry(
         self, table: str, reach: timedelta, span: Period, as_of: datetime | None

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from colocation_advisor.manifest_evaluation import load_cluster, recommend_release
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.registry.snapshot_builder import load_or_upgrade_snapshot
 from jobs.config import load_settings
 from jobs.config.client_factories import ServedCluster

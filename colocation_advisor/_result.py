@@ -7,11 +7,11 @@ from typing import Any
 import pandas as pd
 import pyarrow.compute as pc
 
-from colocation_advisor.report.terminal import render_summary
+from colocation_advisor.report.render.terminal import render_summary
 from colocation_advisor.report.wording import list_limitations
 from colocation_advisor.scanner.result import ScanResult
 from featurestore.arrow_conversion import to_frame
-from featurestore.records.finding_parts import Action
+from featurestore.records.actions import Action
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.hourly_loss import EVENTS, NO_LOSS, SUBJECT
 from jobs.runtime.json_conversion import to_jsonable

@@ -12,8 +12,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.snapshot import Snapshot
-from featurestore.store.database import Store
-from featurestore.store.ingest import IMPORT_SOURCE, ingest
+from featurestore.store.engine.database import Store
+from featurestore.store.writes.ingest import IMPORT_SOURCE, ingest
 from interference.registry.snapshot_builder import build_snapshot
 from interference.training.engines.local import LocalEngine
 from interference.training.trainer import Trainer

@@ -3,14 +3,14 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final
 
 import pyarrow.compute as pc
 
 from colocation_advisor.report.recommendation import evaluate_manifest, is_always_patched
 from featurestore.snapshot import Snapshot
-from featurestore.store.control_store import ControlStore
+from featurestore.store.engine.control_store import ControlStore
 from jobs.config import Settings, client_factories
 from jobs.hpa.stored_intents import load_intents
 from jobs.release_input import ReleaseInput
@@ -18,6 +18,7 @@ from jobs.streams.hosts.job_service import load_host_rules
 from jobs.trial.assignment import TrialIndex
 from jobs.trial.lifecycle import describe_halt
 from jobs.trial.trial_store import list_trials
+from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors import workloads
 from pipeline.collectors.cluster_state import read_release_state
@@ -33,6 +34,8 @@ from rules.view.policy_settings import Mode, Policy
 
 #: The snapshot can take the API's place, so an API that does not respond must not hold up the answer for long.
 _MAX_TIMEOUT: Final = timedelta(seconds=15)
+#: The timeout of a first small request, which tells an API that hangs from a long list.
+_PROBE_TIMEOUT: Final = timedelta(seconds=2.5)
 
 
 @dataclass(frozen=True)
@@ -56,8 +59,9 @@ def load_cluster(settings: Settings, snapshot: Snapshot, name: str) -> ReleaseTa
     missing_state = "no connection to the Kubernetes API is configured"
     if api is not None:
         try:
-            timeout = min(api.timeout, _MAX_TIMEOUT)
-            client = KubernetesClient(kubeconfig=api.kubeconfig, context=api.context, timeout=timeout, attempts=2)
+            connect = partial(KubernetesClient, kubeconfig=api.kubeconfig, context=api.context)
+            connect(timeout=min(api.timeout, _PROBE_TIMEOUT), attempts=1).get(api_paths.NODES.path(), limit="1")
+            client = connect(timeout=min(api.timeout, _MAX_TIMEOUT), attempts=2)
             list_objects = lru_cache(client.list)
             objects = workloads.read_objects(list_objects, function_labels=api.function_labels)
             state = read_release_state(list_objects, objects, KubeContext())

@@ -25,7 +25,7 @@ from dashboards.status import AdvisorStatus
 from dashboards.tables import Column, LinkColumn, TextColumn, table_panel
 
 _STATUS = AdvisorStatus()
-_OUTCOMES = {"patched": BLUE, "unchanged": GREY, "skipped": PURPLE}
+_OUTCOMES = {"patched": BLUE, "held_out": GREEN, "unchanged": GREY, "skipped": PURPLE}
 _VERDICTS = {
     "faster": ("faster", BLUE),
     "slower": ("slower", RED),

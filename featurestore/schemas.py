@@ -12,7 +12,7 @@ from typing import Final
 import pyarrow as pa
 
 from featurestore.arrow_conversion import TEXT, TIME
-from featurestore.factor_columns import DIMENSIONS
+from featurestore.factor_columns import DIMENSIONS, LOG_SDS
 from featurestore.factor_columns import FACTORS as FACTORS
 from pipeline.schemas import CALLS, WINDOWS, WORKLOADS, make_schema
 
@@ -124,8 +124,11 @@ INTERFERENCE_PROFILES = make_schema(
     suffered_through=_STRING,
     class_source=_STRING,
     class_reason=_STRING,
-    noisy_probability=_NUMBER,  # null if the side was measured, or if the classifier abstains
+    noisy_probability=_NUMBER,  # null if the side was measured
     sensitive_probability=_NUMBER,
+    class_basis=_STRING,  # what the class rests on, such as "predicted from 0.9 cores in 3 runs"
+    version=_STRING,  # of a function
+    earlier_class=_STRING,  # the class that its previous version had last
 )
 
 #: The only `reason` that an assessed workload can have.
@@ -152,7 +155,16 @@ DETAIL_TABLES: Mapping[str, pa.Schema] = {
         function=TEXT,
         runs=pa.int64(),
         reason=TEXT,
-        **dict.fromkeys(("noise", "drift", *FACTORS, *DIMENSIONS), _NUMBER),
+        **dict.fromkeys(("noise", "drift", *FACTORS, *DIMENSIONS, *LOG_SDS), _NUMBER),
+        sensitivity_chance=_NUMBER,  # The probability that the function is sensitive.
+        pressure_chance=_NUMBER,  # That it is noisy.
+        sensitivity_is_high=_FLAG,
+        pressure_is_high=_FLAG,
+        sensitivity_is_measured=_FLAG,  # Whether its own runs say enough, without its usage.
+        pressure_is_measured=_FLAG,
+        basis=_STRING,  # What a prediction rests on, or ''.
+        doubt=_STRING,  # The `ClassReason` if that decides nothing.
+        last_version=_STRING,
     ),
     "baselines": make_schema(
         function=TEXT, node_type=TEXT, baseline_ms=_NUMBER, runs=pa.int64(), slowdown_multiplier=_NUMBER

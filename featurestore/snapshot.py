@@ -11,8 +11,9 @@ from typing import Any, Final
 import pyarrow as pa
 
 from featurestore.arrow_conversion import decode_dictionaries
-from featurestore.factor_columns import DIMENSIONS
+from featurestore.factor_columns import DIMENSIONS, LOG_SDS
 from featurestore.records.hourly_loss import HOURLY_LOSS
+from featurestore.records.subjects import Membership, Subjects
 from featurestore.schemas import FACTORS, NODE_CAUSES
 from pipeline.objects.workloads import is_batch
 from pipeline.schemas import TIME, make_schema
@@ -45,6 +46,31 @@ _PAIRS: Final = make_schema(
     signal=_TEXT,  # For estimates from windows, a `Signal`. Null for those from activations.
     verdict=_TEXT,  # See `featurestore.records.verdicts` for this column, the reason and the status.
     reason=_TEXT,
+)
+
+_SUMMARIES: Final = make_schema(  # A profile and an assessment.
+    cluster=_TEXT,
+    workload=pa.string(),
+    **dict.fromkeys(("dominant", "cpu", "memory", "network", "disk"), _TEXT),
+    **dict.fromkeys(("cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s"), pa.float64()),
+    signal=_TEXT,  # activations, latency, cpu_pressure or ''.
+    latency_source=_TEXT,  # The detected family of latency metrics, or ''.
+    assessed=pa.bool_(),
+    reason=_TEXT,  # Why the workload was not assessed, or ''.
+    replicas=pa.int64(),
+    requests=pa.float64(),
+    mean_latency_s=pa.float64(),
+    window_s=pa.float64(),
+    cpu_limit_slowdown=pa.float64(),
+    own_load_slowdown=pa.float64(),
+    interference_class=_TEXT,  # See `INTERFERENCE_PROFILES` and `FACTORS` for the remaining columns.
+    slowdown_caused=pa.float64(),
+    slowdown_suffered=pa.float64(),
+    **dict.fromkeys(("caused_through", "suffered_through", "class_source", "class_reason"), _TEXT),
+    noisy_probability=pa.float64(),
+    sensitive_probability=pa.float64(),
+    **dict.fromkeys(("class_basis", "version", "earlier_class"), _TEXT),
+    **dict.fromkeys((*FACTORS, *DIMENSIONS, *LOG_SDS), pa.float64()),
 )
 
 #: The tables of a snapshot. Amounts are in base units, and ratios are fractions.
@@ -92,29 +118,9 @@ TABLES: Mapping[str, pa.Schema] = {
         p50_ms=pa.float64(),
         p95_ms=pa.float64(),
     ),
-    "workload_summaries": make_schema(  # Profile and assessment of every workload, including the functions.
-        cluster=_TEXT,
-        workload=pa.string(),
-        **dict.fromkeys(("dominant", "cpu", "memory", "network", "disk"), _TEXT),
-        **dict.fromkeys(("cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s"), pa.float64()),
-        signal=_TEXT,  # activations, latency, cpu_pressure or ''.
-        latency_source=_TEXT,  # The detected family of latency metrics, or ''.
-        assessed=pa.bool_(),
-        reason=_TEXT,  # Why the workload was not assessed, or ''.
-        replicas=pa.int64(),
-        requests=pa.float64(),
-        mean_latency_s=pa.float64(),
-        window_s=pa.float64(),
-        cpu_limit_slowdown=pa.float64(),
-        own_load_slowdown=pa.float64(),
-        interference_class=_TEXT,  # See `INTERFERENCE_PROFILES` and `FACTORS` for the remaining columns.
-        slowdown_caused=pa.float64(),
-        slowdown_suffered=pa.float64(),
-        **dict.fromkeys(("caused_through", "suffered_through", "class_source", "class_reason"), _TEXT),
-        noisy_probability=pa.float64(),
-        sensitive_probability=pa.float64(),
-        **dict.fromkeys((*FACTORS, *DIMENSIONS), pa.float64()),
-    ),
+    "workload_summaries": _SUMMARIES,  # One row for each subject; see `featurestore.records.subjects`.
+    "operations": _SUMMARIES,  # One row for each operation, whose name is in the column ``workload``.
+    "subjects": make_schema(cluster=_TEXT, function=pa.string(), workload=pa.string(), is_current=pa.bool_()),
     "latencies": make_schema(
         cluster=_TEXT,
         function=_TEXT,
@@ -141,9 +147,8 @@ TABLES: Mapping[str, pa.Schema] = {
         activations=pa.int64(),
         p50_ms=pa.float64(),
     ),
-    "pairs": _PAIRS,
-    "traced_pairs": _PAIRS,  # See `featurestore.records.traced_workloads` for this table and the next.
-    "traced_functions": make_schema(cluster=_TEXT, function=pa.string(), workload=pa.string()),
+    "pairs": _PAIRS,  # Pairs of subjects.
+    "operation_pairs": _PAIRS,  # The pairs with an operation on either side.
     "window_pairs": make_schema(  # The columns of `featurestore.schemas.WINDOW_PAIRS` that findings need.
         cluster=_TEXT,
         victim=_TEXT,
@@ -218,7 +223,7 @@ TABLES: Mapping[str, pa.Schema] = {
     "node_cpu": make_schema(  # Mean pods and usage in the newest five minutes. The workload '' is work outside pods.
         cluster=_TEXT, node=_TEXT, workload=_TEXT, pods=pa.float64(), cpu_cores=pa.float64(), measured_at=TIME
     ),
-    "node_paces": make_schema(  # See `featurestore.store.cpu_usage`. All rows of a cluster have one inflation.
+    "node_paces": make_schema(  # See `featurestore.store.reads.cpu_usage`. All rows of a cluster have one inflation.
         cluster=_TEXT, node_type=pa.string(), pace=pa.float64(), inflation=pa.float64()
     ),
     "concurrency": make_schema(  # Mean running activations and pods by function and node in the last hour.
@@ -278,6 +283,9 @@ TABLES: Mapping[str, pa.Schema] = {
     ),
 }
 
+#: The tables that have rows only if workloads run functions.
+SUBJECT_TABLES: Final = ("subjects", "operations", "operation_pairs")
+
 #: The (table, column) pairs that hold function names. In the snapshot file they share one sorted dictionary.
 FUNCTION_COLUMNS: Final = (
     *(("functions", "function"), ("pairs", "victim"), ("pairs", "aggressor"), ("placements", "function")),
@@ -334,6 +342,16 @@ def iter_rows(table: pa.Table, columns: Sequence[str] | None = None) -> Iterator
     selected = table if columns is None else table.select(columns)
     for batch in decode_dictionaries(selected).to_batches(max_chunksize=_ROWS_PER_BATCH):
         yield from batch.to_pylist()
+
+
+def read_subjects(snapshot: Snapshot, cluster: str) -> Subjects:
+    """Return the functions of a cluster's workloads (cached)."""
+    key = ("subjects", cluster)
+    if key not in snapshot.derived:
+        rows = iter_rows(snapshot["subjects"])
+        snapshot.derived[key] = Subjects(Membership(**row) for row in rows if row.pop("cluster") == cluster)
+    subjects: Subjects = snapshot.derived[key]
+    return subjects
 
 
 def index_memory_peaks(peaks: pa.Table) -> dict[str, float]:

@@ -37,6 +37,9 @@ class PairChecks:
         has_few_overlaps: Two functions ran together too rarely for an estimate.
         has_prediction: The victim's sensitivity and the aggressor's pressure are known.
         is_unconfirmed: At equal overlap in the cluster, the victim was not clearly slower on the aggressor's node.
+        rests_on_others: The pair's own runs do not make a slowdown likely.
+        harms_a_node_type: They clearly show one on some type of node.
+        is_sampled: Only a part of the aggressor's runs is known.
         may_be_full: The nodes may have been full, but their capacity could not be fitted.
         is_everywhere: The aggressor ran next to all replicas of the victim at once.
         has_low_usage: The aggressor uses hardly any resource.
@@ -85,7 +88,10 @@ class PairChecks:
     has_few_overlaps: Flags = np.False_
     has_prediction: Flags = np.False_
     is_unconfirmed: Flags = np.False_
+    rests_on_others: Flags = np.False_
     may_be_full: Flags = np.False_
+    harms_a_node_type: Flags = np.False_
+    is_sampled: Flags = np.False_
     # The window model
     is_everywhere: Flags = np.False_
     has_low_usage: Flags = np.False_
@@ -152,7 +158,7 @@ def decide(pairs: PairChecks) -> list[Reason]:
 
     adds_waiting = pairs.is_from_pressure & (probability >= THRESHOLDS.found_from_levels)
     is_from_changes = ~pairs.is_from_levels & ~pairs.is_from_pressure
-    has_clear_effect = is_from_changes & (probability >= THRESHOLDS.found)
+    has_clear_effect = is_from_changes & (probability >= THRESHOLDS.found) & ~pairs.rests_on_others
     is_shown_twice = pairs.levels_agree & (probability >= THRESHOLDS.found_if_levels_agree)
     is_shown_by_nodes = pairs.is_steady & pairs.has_contrast & (probability >= THRESHOLDS.found_from_levels)
     is_convincing = has_clear_effect | is_shown_twice | is_shown_by_nodes
@@ -181,7 +187,7 @@ def decide(pairs: PairChecks) -> list[Reason]:
         Reason.USAGE_TOO_SMALL: is_likely & pairs.exceeds_usage,
         Reason.LIGHT_USER: is_convincing & pairs.is_light_user,
         Reason.MAY_BE_FULL: is_convincing & pairs.may_be_full,
-        Reason.UNCONFIRMED: is_convincing & pairs.is_unconfirmed,
+        Reason.UNCONFIRMED: is_likely & pairs.is_unconfirmed,
         Reason.IDLE_CPUS: is_likely & pairs.had_idle_cpus,
         Reason.EXCLUSIVE_CPUS: adds_waiting & pairs.may_be_pinned,
     }
@@ -226,12 +232,14 @@ def decide(pairs: PairChecks) -> list[Reason]:
         Reason.LEVELS_ONLY: is_likely & pairs.is_from_levels,
         Reason.LIKELY: is_likely,
         Reason.WAITING_ONLY: pairs.waits_longer,
+        Reason.HARMS_A_NODE_TYPE: pairs.harms_a_node_type,
         # No slowdown was seen.
         Reason.ADDS_LOAD: is_unlikely & pairs.load_harms,
         Reason.CPU_PRESSURE_ONLY: is_unlikely & pairs.is_from_pressure,
         Reason.MEMBER_OF_CROWD: is_unlikely & pairs.was_in_crowd,
         Reason.UNEXPLAINED_INCIDENT: is_unlikely & pairs.met_unexplained,
         Reason.NO_EFFECT: is_unlikely & pairs.excludes_harm,
+        Reason.SAMPLED: is_unlikely & pairs.is_sampled,
         Reason.UNLIKELY: is_unlikely & ~pairs.has_wide_interval,
         Reason.INCONCLUSIVE: np.True_,
     }

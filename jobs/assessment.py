@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from diagnosis.facts.circumstances import History, add_measurements, read_history
 from diagnosis.findings import acceptance
 from diagnosis.findings.harm import add_harm
-from diagnosis.findings.joining import join_statuses
+from diagnosis.findings.joining import join_statuses, limit_durations
 from diagnosis.findings.ranking import Evidence, build_findings, rank_findings
 from diagnosis.findings.rises import drop_rises
 from diagnosis.findings.status import Case, decide_statuses, has_been_silent, list_unsupported
@@ -39,9 +39,9 @@ from featurestore.records.load_curves import LoadCurve, read_curves
 from featurestore.records.memory import Memory
 from featurestore.records.problems import Alert
 from featurestore.records.proofs import Proof, Reference
-from featurestore.store import window_queries
-from featurestore.store.database import Store
-from featurestore.store.workload_peaks import measure_peaks
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import window_queries
+from featurestore.store.reads.workload_peaks import measure_peaks
 from interference.windows.claims import list_claims, mark_windows
 from pipeline.errors import ColocationError
 from pipeline.objects.cluster_state import ClusterState, Throttling
@@ -55,8 +55,8 @@ from remedies.inputs.memory_excess import MIN_SHARE, MemoryExcess, find_memory_e
 from remedies.memory_risks import list_risks
 from remedies.model.cluster import Cluster
 from remedies.model.patches import read_mapping
-from remedies.options.batch_pool import is_accepted_harm
-from remedies.options.reserve import list_unprotected
+from remedies.options.placement.batch_pool import is_accepted_harm
+from remedies.options.resources.reserve import list_unprotected
 from remedies.options.restrain import is_advisor
 from remedies.plan import add_plan, build_state, describe_state
 from remedies.state import PlanState, WebhookTerms
@@ -87,9 +87,11 @@ class AssessmentOptions:
         previous: The service's last report.
         memory: The service's memory. By default, it is what the `baseline` or the `previous` report holds.
         memory_peaks: The most memory that a pod of each workload has used, if the windows are only the newest.
+        runs: The sums of the runs of the functions that took longer than usual.
         keeps_measurements: Whether the findings without new harm keep what the `previous` report has measured.
         alerting: How the service updates its alerts. A scan has none.
         functions: The workloads that are functions. The webhook is their remedy.
+        cluster: The name of their cluster in the service's settings.
         mode: The webhook's mode for their pods, or None if it serves another cluster.
         measure_reach: Finds which activations of some findings the webhook can help.
         find_webhook_terms: Finds which victims of some findings the webhook would protect after a restart.
@@ -107,9 +109,11 @@ class AssessmentOptions:
     previous: Findings | None = None
     memory: Memory | None = None
     memory_peaks: Mapping[str, float] | None = None
+    runs: pa.Table | None = None
     keeps_measurements: bool = False
     alerting: AlertOptions | None = None
     functions: Collection[str] = ()
+    cluster: str = ""
     mode: Mode | None = "observe"
     measure_reach: Callable[[Sequence[NoisyNeighbour]], function_remedy.WebhookReach | None] = lambda findings: None
     find_webhook_terms: Callable[[Sequence[NoisyNeighbour]], WebhookTerms | None] = lambda findings: None
@@ -190,7 +194,7 @@ def complete_findings(built: Findings, evidence: Evidence, windows: pa.Table, op
     statuses = decide_statuses(cases)
 
     # These read the findings as users see them.
-    shown = rank_findings(findings.with_causes(join_statuses(cases, statuses)))
+    shown = rank_findings(limit_durations(findings.with_causes(join_statuses(cases, statuses))))
     acceptances = _read_acceptances(shown, inputs)
     report = replace(
         shown,
@@ -208,7 +212,7 @@ def complete_findings(built: Findings, evidence: Evidence, windows: pa.Table, op
 
 def _read_inputs(built: Findings, evidence: Evidence, windows: pa.Table, options: AssessmentOptions) -> _Inputs:
     claims = list_claims(evidence.incidents, _ALL_TIME)
-    history = read_history(built, mark_windows(windows, claims), options.memory_peaks)
+    history = read_history(built, mark_windows(windows, claims), options.memory_peaks, options.runs)
     excess = _find_excess(history, evidence.period, options)
     cluster, api_note = _read_cluster(built, history, options, has_risks=bool(excess))
     return _Inputs(
@@ -430,7 +434,9 @@ def _plan_functions(findings: Findings, options: AssessmentOptions) -> Findings:
     crowds = [each for each in findings.other_causes if function_remedy.is_crowd(each) and each.needs_action]
     if not (unresolved or crowds):
         return findings
-    actions = function_remedy.propose(unresolved, options.mode, options.measure_reach(unresolved), crowds)
+    actions = function_remedy.propose(
+        unresolved, options.mode, options.measure_reach(unresolved), crowds, options.cluster
+    )
     return replace(findings, plan=insert_steps(findings, actions))
 
 

@@ -53,6 +53,19 @@ _PODLESS_CORE_KINDS: Final = frozenset(
 )
 #: The kinds in Kubernetes' own API groups that add pods, or change their requests.
 _POD_CHANGING_KINDS: Final = frozenset({"Component", "Gateway", "Kustomization", "VerticalPodAutoscaler"})
+#: Versions that Kubernetes no longer serves, and that old charts still have.
+_REMOVED_VERSIONS: Final = frozenset(
+    {
+        "apiextensions.k8s.io/v1beta1",
+        "autoscaling/v2beta1",
+        "autoscaling/v2beta2",
+        "extensions/v1beta1",
+        "networking.k8s.io/v1beta1",
+        "policy/v1beta1",
+        "rbac.authorization.k8s.io/v1beta1",
+        "scheduling.k8s.io/v1beta1",
+    }
+)
 #: An answer names at most this many unknown fields of an object, and this many unchecked objects.
 _MAX_DOUBTS: Final = 5
 
@@ -280,6 +293,9 @@ def parse_release(
                 release.workloads.append(ReleaseWorkload(source, bool(hooks), _describe_fields(entry, finders)))
         elif _read_group(manifest) in _WORKLOAD_GROUPS and kind != "ControllerRevision":
             raise BadInput(f"{file}: {name}: {manifest['apiVersion']} has no kind {kind}; check its spelling")
+        elif str(manifest.get("apiVersion")) in _REMOVED_VERSIONS:
+            reason = _describe(entry, ("apiVersion",), "Kubernetes no longer serves its apiVersion", finders)
+            release.unchecked.append(UncheckedObject(kind, own_namespace, name, reason))
         elif kind in _SCHEMAS and not _is_custom(manifest):
             completed = {**manifest, "spec": manifest.get("spec") or {}}
             with _naming_the_line(entry, finders if len(entries) > 1 else {}):

@@ -17,9 +17,10 @@ import httpx
 import msgspec
 import structlog
 
-from featurestore.store import control_store, decision_spool
-from featurestore.store.control_store import ControlStore
-from featurestore.store.decision_spool import ReceiveResult
+from featurestore.store.engine import control_store
+from featurestore.store.engine.control_store import ControlStore
+from featurestore.store.writes import decision_spool
+from featurestore.store.writes.decision_spool import ReceiveResult
 from interference.registry import snapshot_file
 from jobs.config import ReplicaSettings, StoreSettings
 from jobs.runtime import digest_headers

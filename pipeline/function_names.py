@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 
-from pipeline.workload_names import WorkloadName
+from pipeline.workload_names import UNIDENTIFIED_ACTIONS, WorkloadName
 
 MAX_POD_NAME_LENGTH: Final = 63
 #: The Kubernetes namespace that OpenWhisk's documentation installs it in.
@@ -33,7 +33,7 @@ _CHART_PREFIX = re.compile(r"(?:wsk|.*?invoker-)[0-9]+-[0-9]+-")
 _COUNTER = re.compile(r"(?<=-)[0-9]+-")
 _PREWARM = re.compile(r"prewarm(?:-[a-z0-9]*)?")
 #: Neither Kubernetes nor OpenWhisk allows parentheses in a name, so no tenant can choose this one.
-_UNIDENTIFIED = "/pods/(unidentified-actions)"
+_UNIDENTIFIED = f"/pods/{UNIDENTIFIED_ACTIONS}"
 
 
 def mangle(name: str) -> str:
@@ -86,7 +86,7 @@ def name_unidentified(namespace: str) -> str:
 
 def is_unidentified(workload: str) -> bool:
     """Return whether a name comes from `name_unidentified`. Such pods can be suspected, but never blamed."""
-    return workload.endswith(_UNIDENTIFIED)
+    return workload.endswith(f"/{UNIDENTIFIED_ACTIONS}")  # A stored slice may spell the kind differently.
 
 
 def normalize_key(key: object) -> str:

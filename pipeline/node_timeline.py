@@ -86,7 +86,7 @@ class NodeSeries(Enum):
 
 
 class NodeCount(NamedTuple):
-    """The node's usage or limit of a row of `pipeline.counted_resources`."""
+    """The node's usage or limit of a row of `pipeline.monitoring.counted_resources`."""
 
     resource: str
     is_limit: bool = False

@@ -5,7 +5,7 @@ Nodes, pods and workflows are structs. High-volume data (usage samples and activ
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
@@ -254,6 +254,18 @@ class Rejection:
     why: str
 
 
+@dataclass(frozen=True, slots=True)
+class NoRuns:
+    """The number of spans of one kind that did not become runs, with an example."""
+
+    kind: str
+    spans: int
+    example: str
+
+    def __str__(self) -> str:
+        return f"{self.kind}: {self.spans:,}, such as {self.example}"
+
+
 class Bookmark(NamedTuple):
     """The end of a line in a file: its offset after decompression, its number, and its length and CRC-32."""
 
@@ -288,7 +300,8 @@ class Batch:
     Attributes:
         table: Table name, a key of `pipeline.schemas.TABLES`.
         rows: The data as an Arrow table.
-        files: The data as files of JSON records, which DuckDB reads directly.
+        files: The data as files of JSON records, which DuckDB reads directly, or the files that `rows` came from.
+            A collection deletes them once the batch is stored.
         rejected: Items that could not be parsed.
         watermark: Time up to which the source has now been collected, or None to leave the watermark unchanged.
         scope: Part of the source that the watermark applies to, such as an OpenWhisk namespace.
@@ -297,6 +310,8 @@ class Batch:
         gaps: Ranges for which successful requests returned too little data. They are collected again.
         positions: How far these rows have advanced some files, by path. None means that a file is gone.
         has_more: Whether the collector has a further batch for the same period.
+        no_runs: The spans among the rows that cannot be runs.
+        parts: In place of `rows`, activations that may exceed the memory. They can be iterated more than once.
     """
 
     table: str
@@ -310,6 +325,8 @@ class Batch:
     gaps: tuple[Gap, ...] = ()
     positions: Mapping[str, FilePosition | None] = field(default_factory=dict)
     has_more: bool = False
+    no_runs: tuple[NoRuns, ...] = ()
+    parts: Iterable[pa.Table] = ()
 
 
 #: Path to the pod template for each workload kind. The pod specification is under ``spec`` in the template.

@@ -211,6 +211,22 @@ ACTIVATIONS = make_schema(
 )
 
 
+#: The further columns of an activation that the Parquet export writes, and an import reads back. `is_tail_sampled` is
+#: null unless the run was traced. The columns ``traced_*`` describe its pod, as in the store's ``traced_pods``.
+RUN_DETAILS = make_schema(
+    caller=pa.string(),
+    weight=pa.float64(),
+    is_tail_sampled=pa.bool_(),
+    call_ms=pa.float64(),
+    calls=pa.list_(
+        pa.struct(make_schema(callee=pa.string(), host=pa.string(), calls=pa.int32(), wait_ms=pa.float64()))
+    ),
+    traced_service=pa.string(),
+    traced_namespace=pa.string(),
+    traced_workload=pa.string(),
+)
+
+
 class Hop(IntEnum):
     """The kind of link between a parent span and its child: within a process, by a call, or by a message."""
 
@@ -219,15 +235,31 @@ class Hop(IntEnum):
     MESSAGE = 2
 
 
-#: One row per span of a trace. The columns after `start` are null unless it is an entry, as
-#: `pipeline.importers.otlp_spans` defines it.
+class Role(IntEnum):
+    """The meaning of a span. Only `WORK` can be a run; `pipeline.importers.traces.roles` decides that."""
+
+    INNER = 0
+    WORK = 1
+    CALL = 2
+    WAIT = 3
+    PROBE = 4
+    POLL = 5
+    CONNECTION = 6
+    GATEWAY = 7
+    BROKER = 8
+
+
+#: One row per span of a trace. The columns after `host` are null unless its role is `Role.WORK`.
 SPANS = make_schema(
     trace_id=pa.string(),
     span_id=pa.string(),
     parent_id=pa.string(),
+    role=pa.int8(),
     hop=pa.int8(),
     start=TIME,
     end=TIME,
+    host=pa.string(),  # The other end of a call.
+    former_function=pa.string(),  # The name that a store of version 36 has for the function. It is not stored.
     function=pa.string(),
     service=pa.string(),  # The part of the function's name before the operation, or null if it has none.
     process=pa.int64(),  # A checksum of the attributes that tell containers apart.

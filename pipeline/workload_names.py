@@ -8,6 +8,8 @@ from typing import Final, NamedTuple, Self
 FOREIGN_WORKLOAD: Final = "a workload of another namespace"
 #: Prefix of a consistent region's name. It cannot clash with a function, because namespaces contain no colon.
 REGION_PREFIX: Final = "regions:"
+#: The last part of the name that stands for the action pods whose function is unknown.
+UNIDENTIFIED_ACTIONS: Final = "(unidentified-actions)"
 #: Matches a name with a namespace in a sentence.
 NAME_IN_TEXT: Final = re.compile(r"(?<![\w.-])[\w.-]++(?:/[\w.-]*\w){1,2}")
 #: What controllers add to their name: an ordinal, or hashes without vowels.
@@ -63,7 +65,9 @@ def respell_kind(kind: str) -> str:
 def respell_name(name: str) -> str:
     """Apply `respell_kind` to ``namespace/kind/name``. Other names are returned unchanged."""
     parts = WorkloadName.parse(name)
-    return str(parts._replace(kind=respell_kind(parts.kind))) if parts.kind else name
+    if not parts.kind:
+        return name
+    return str(parts._replace(kind="pods" if parts.name == UNIDENTIFIED_ACTIONS else respell_kind(parts.kind)))
 
 
 def may_be_same(workload: str, imported: str) -> bool:

@@ -9,14 +9,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from featurestore.records.finding_parts import (
-    Action,
-    ActionKind,
-    Change,
-    ComparedOption,
-    ContentionKind,
-    FindingState,
-)
+from featurestore.records.actions import Action, ActionKind, Change, ComparedOption
+from featurestore.records.finding_parts import ContentionKind, FindingState
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.incidents import SharedResource
 from featurestore.records.verdicts import Signal
@@ -25,7 +19,7 @@ from pipeline.workload_names import FOREIGN_WORKLOAD, replace_names
 from remedies.cpu_weights import build_model
 from remedies.drafts import Draft, Option
 from remedies.model.autoscalers import count_max_replicas
-from remedies.options.reserve import list_memory_notes
+from remedies.options.resources.reserve import list_memory_notes
 from remedies.options.restraint_table import RESTRAINTS
 from remedies.state import PlanState, count_nodes, is_disruptive, join_names, list_victims
 

@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterator
 from typing import Final
 
-from featurestore.records.finding_parts import Change, Edit
+from featurestore.records.actions import Change, Edit
 from pipeline.formats import format_cores
 from remedies.model.patches import read_mapping
 from remedies.model.pod_cpu import list_containers, read_amounts

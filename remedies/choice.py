@@ -16,30 +16,30 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, Literal, NamedTuple
 
+from featurestore.records.actions import ActionKind, Change
 from featurestore.records.causes import Cause
-from featurestore.records.finding_parts import ActionKind, Change
 from featurestore.records.findings import Finding
 from remedies.changed_fields import identify_change
 from remedies.comparison import compare_options, is_worthwhile
 from remedies.drafts import Option
 from remedies.model.errors import ErrorBoundary
-from remedies.options import (
-    advice,
-    correct_requests,
+from remedies.options import advice, overlapping_runs, restrain
+from remedies.options.placement import (
     dedicate_nodes,
     drain_node,
-    honest_requests,
-    lower_request,
     move_aggressor,
     move_victims,
-    overlapping_runs,
+    rebalance,
+    restart_victims,
+)
+from remedies.options.resources import (
+    correct_requests,
+    honest_requests,
+    lower_request,
     raise_limit,
     raise_memory_limit,
     raise_request,
-    rebalance,
     reserve,
-    restart_victims,
-    restrain,
 )
 from remedies.state import MAX_CHANGED, STALL_DISCOUNT, Blocked, PlanState, importance
 
@@ -116,6 +116,9 @@ class _Candidate(NamedTuple):
 
 def choose_options(state: PlanState, group: Sequence[Finding]) -> list[Option]:
     """Return the best change for a problem's findings, or else advice. A restraint of the culprit may precede it."""
+    if advice.is_within_pod(group[0]):
+        return [advice.propose_split(state, group[0])]
+    group = [finding for finding in group if not advice.is_within_pod(finding)]  # They get a step of their own.
     restraint, declined = find_restraint(state, group)
     if kept := _keep_change(state, group):
         if restraint and (_was_restraint_first(state, group) or restrain.is_defect(state, group)):

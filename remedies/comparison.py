@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from diagnosis.findings.harm import rank_urgency
 from diagnosis.problems.grouping import is_follower
-from featurestore.records.finding_parts import DOING_NOTHING, ComparedOption
+from featurestore.records.actions import DOING_NOTHING, ComparedOption
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.impact import IMPACT
 from remedies.drafts import Option

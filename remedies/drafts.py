@@ -4,11 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-from featurestore.records.finding_parts import (
-    ActionKind,
-    Change,
-    ComparedOption,
-)
+from featurestore.records.actions import ActionKind, Change, ComparedOption
 from featurestore.records.findings import Finding, Subject
 from pipeline.objects.workloads import is_batch
 from remedies.model.rollout import stalls_rollout
@@ -75,7 +71,7 @@ class Draft:
 
 @dataclass(frozen=True)
 class Option:
-    """A possible action. `featurestore.records.finding_parts.Action` describes the attributes that are not listed.
+    """A possible action. `featurestore.records.actions.Action` describes the attributes that are not listed.
 
     Attributes:
         draft: The changes.

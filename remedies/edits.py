@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from msgspec import structs
 
-from featurestore.records.finding_parts import Change, Edit, HelmValues
+from featurestore.records.actions import Change, Edit, HelmValues
 from featurestore.records.incidents import ResourceKind
 from pipeline.formats import format_cores
 from pipeline.objects.workloads import is_batch
@@ -306,6 +306,8 @@ def keep_apart(draft: Draft, workload: str, others: Collection[str]) -> Draft:
     for name in others:
         if cluster.runs_everywhere(name):
             raise Blocked(f"{name} is a DaemonSet, which runs on every node")
+        if name != workload and draft.state.spreads_over_all_nodes(name):
+            raise Blocked(f"the pods of {name} run on every node when it is busy")
     summary = f"preferred pod anti-affinity against {join_names(sorted(others))}"
     if not draft.state.cluster.is_known:
         return set_placement(draft, workload, {}, others, summary)

@@ -1,5 +1,6 @@
 """The remedy for functions. Their pods have no manifest to patch, so only the webhook can keep them apart."""
 
+import json
 import shlex
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -10,8 +11,9 @@ from msgspec.structs import replace
 
 from diagnosis.findings.short_names import omit_kinds
 from diagnosis.problems.titles import describe_capacity
+from featurestore.records.actions import Action, ActionKind, Change, Edit
 from featurestore.records.causes import Crowd
-from featurestore.records.finding_parts import Action, ActionKind, Change, Edit, PodStarts
+from featurestore.records.finding_parts import PodStarts
 from featurestore.records.findings import MANY_NEIGHBOURS, Crowding, Finding, NoisyNeighbour
 from pipeline.formats import format_duration, format_share
 from remedies.actions import identify_action
@@ -26,6 +28,7 @@ _ENABLE: Final = Change(
         " advice.namespaces"
     ),
     undo="Set the mode to observe again.",
+    settings=["[advice]", 'mode = "prefer"'],
 )
 _SERVE: Final = Change(
     target="serve.cluster",
@@ -64,6 +67,7 @@ def propose(
     mode: Mode | None,
     reach: WebhookReach | None = None,
     crowds: Sequence[Crowding] = (),
+    cluster: str = "",
 ) -> list[Action]:
     """Say what the webhook will do, or how to enable it, and how to bring prewarmed functions within its reach.
 
@@ -72,6 +76,7 @@ def propose(
         mode: The webhook's mode for their pods, or None if it serves another cluster.
         reach: Without it, no gain is predicted.
         crowds: The findings for which `is_crowd` holds.
+        cluster: The name of their cluster, if it is known.
     """
     reach = reach or WebhookReach()
     avoidable = []
@@ -85,7 +90,7 @@ def propose(
         *avoidable,
         *(each for each in crowds if each.source == Crowd.NEIGHBOURS),
     ]
-    actions = _add_reach(_use_webhook(helped, mode), avoidable, reach) if helped else []
+    actions = _add_reach(_use_webhook(helped, mode, cluster), avoidable, reach) if helped else []
     if on_full_nodes := [each for each in crowds if each.source == Crowd.FULL_NODES]:
         actions.append(_add_capacity(on_full_nodes))
     return actions + [_describe_obstacle(group, reach) for group in by_aggressor.values()]
@@ -121,7 +126,7 @@ def _describe_obstacle(findings: Sequence[NoisyNeighbour], reach: WebhookReach) 
     )
 
 
-def _use_webhook(findings: Sequence[NoisyNeighbour | Crowding], mode: Mode | None) -> Action:
+def _use_webhook(findings: Sequence[NoisyNeighbour | Crowding], mode: Mode | None, cluster: str) -> Action:
     effect = _describe_effect(findings)
     action = Action(
         id=identify_action(ActionKind.USE_WEBHOOK, ""),
@@ -148,7 +153,12 @@ def _use_webhook(findings: Sequence[NoisyNeighbour | Crowding], mode: Mode | Non
         )
     if mode is None:
         reason = "Function pods have no manifest to patch, and the configured webhook serves another cluster."
-        action = replace(action, reason=reason, changes=[_SERVE, _ENABLE])
+        serve = (
+            replace(_SERVE, settings=["[serve]", f"cluster = {json.dumps(cluster, ensure_ascii=False)}"])
+            if cluster
+            else _SERVE
+        )
+        action = replace(action, reason=reason, changes=[serve, _ENABLE])
     return action
 
 

@@ -38,8 +38,8 @@ from remedies.model.reservations import MEMORY, STORAGE, format_quantity, list_o
 from remedies.model.rollout import restart
 from remedies.model.schedules import read_job_spec
 from remedies.options import overlapping_runs
-from remedies.options.raise_limit import MIN_RISE, find_throttling_limits, read_throttling
-from remedies.options.raise_memory_limit import has_been_raised, has_room_for_cache
+from remedies.options.resources.raise_limit import MIN_RISE, find_throttling_limits, read_throttling
+from remedies.options.resources.raise_memory_limit import has_been_raised, has_room_for_cache
 from remedies.options.restrain import (
     find_lower_limit,
     find_lower_parallelism,

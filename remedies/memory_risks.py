@@ -3,8 +3,8 @@
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
+from featurestore.records.actions import Action, ActionKind
 from featurestore.records.causes import Cause
-from featurestore.records.finding_parts import Action, ActionKind
 from featurestore.records.incidents import ResourceKind
 from featurestore.records.risks import Risk, RiskKind
 from pipeline.formats import format_bytes
@@ -13,7 +13,7 @@ from remedies.inputs.memory_excess import MemoryExcess
 from remedies.model.errors import ErrorBoundary
 from remedies.model.pod_cpu import read_total
 from remedies.model.reservations import MEMORY
-from remedies.options.reserve import request_peak
+from remedies.options.resources.reserve import request_peak
 from remedies.state import Blocked, PlanState
 
 #: Only this many risks get an action, because each plays rollouts.

@@ -1,7 +1,7 @@
 """Plan a fix for each problem, in the order of the list of problems.
 
 `remedies.choice` selects the fix. Each action is planned on the cluster that the earlier changes leave. Where
-any load hurts, one forecast answers all findings that follow the load (`remedies.options.rebalance`).
+any load hurts, one forecast answers all findings that follow the load (`remedies.options.placement.rebalance`).
 """
 
 from collections import defaultdict
@@ -15,8 +15,9 @@ from diagnosis.findings.harm import weigh_harm
 from diagnosis.findings.ranking import shorten_names
 from diagnosis.place.dependencies import add_callers_cost
 from diagnosis.problems.grouping import is_follower
+from featurestore.records.actions import Action, ActionKind, Alternative, ChosenFix
 from featurestore.records.causes import Cause
-from featurestore.records.finding_parts import Action, ActionKind, Alternative, ChosenFix, CpuUsage
+from featurestore.records.finding_parts import CpuUsage
 from featurestore.records.findings import BUSY_CLUSTER, Dependency, Finding, Findings, NoisyNeighbour
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.workload_names import WorkloadName
@@ -31,12 +32,8 @@ from remedies.inputs.cluster_load import ClusterLoad
 from remedies.model.cluster import Cluster, OutOfRollouts, RolloutBudget
 from remedies.model.errors import ErrorBoundary
 from remedies.model.pod_cpu import read_total
-from remedies.options import (
-    advice,
-    patient_probe,
-    rebalance,
-    restrain,
-)
+from remedies.options import advice, patient_probe, restrain
+from remedies.options.placement import rebalance
 from remedies.preceding_changes import offer_undo
 from remedies.prerequisites import PlannedStep, find_prerequisites, find_repeated_steps
 from remedies.state import (

@@ -4,7 +4,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from featurestore.records.finding_parts import Change
+from featurestore.records.actions import Change
 from remedies.drafts import Draft
 from remedies.model.errors import ErrorBoundary
 from remedies.safety import check_safety

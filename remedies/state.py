@@ -5,14 +5,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from diagnosis.place.dependencies import group_callers
-from featurestore.records.finding_parts import (
-    Action,
-    Change,
-    ChosenFix,
-    ContentionKind,
-    CpuUsage,
-    Severity,
-)
+from featurestore.records.actions import Action, Change, ChosenFix
+from featurestore.records.finding_parts import ContentionKind, CpuUsage, Severity
 from featurestore.records.findings import Dependency, Finding, Findings, NoisyNeighbour, Subject
 from featurestore.records.incidents import ResourceKind
 from pipeline.formats import count_noun, format_cores
@@ -153,6 +147,23 @@ class PlanState:
             return False
         are_running = bool(self.cluster.pods_of(finding.victim) and self.cluster.pods_of(finding.aggressor))
         return are_running and not self.cluster.find_shared_nodes(finding.victim, [finding.aggressor])
+
+    def spreads_over_all_nodes(self, culprit: str) -> bool:
+        """Return whether a culprit's pods reach every node, which those that run between its bursts do not show."""
+        nodes = {node.name for node in self.cluster.state.nodes} or set(self.findings.nodes)
+        if len(nodes) < 2:
+            return False
+        usage = self.usage.get(culprit)
+        if (
+            usage
+            and not self.cluster.pods_of(culprit)
+            and usage.pods >= len(nodes)
+            and nodes <= set(usage.other_cores)
+        ):
+            return True
+        caused = [each for each in self.findings.incidents if culprit in (one.workload for one in each.culprits)]
+        latest = max((each.start for each in caused), default=None)
+        return latest is not None and nodes <= {each.node for each in caused if each.last_seen >= latest}
 
     def list_caused_by(self, aggressor: str) -> list[NoisyNeighbour]:
         """Return the findings against an aggressor, including the resolved ones."""

@@ -4,7 +4,7 @@
 """
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import partial
@@ -38,6 +38,8 @@ from rules.framework.score_scaling import Criterion, find_deciding_criterion, to
 from rules.hosts.pod_rules import PodRules
 from rules.hpa.plugin import IntentInput
 from rules.plugins.no_history import NAME as NO_HISTORY_RULE
+from rules.plugins.open_findings import NAME as FINDINGS_RULE
+from rules.plugins.open_findings import ReleaseRisks, score_open_findings
 from rules.plugins.pod_affinity_filter import NAME as POD_AFFINITY_RULE
 from rules.plugins.pod_affinity_filter import labels_exclude_nodes
 from rules.registry import RULES
@@ -49,6 +51,7 @@ from rules.view.view import View
 #: Number of best nodes listed in the pod's ``expected`` annotation, which other replicas read.
 MAX_EXPECTED_NODES: Final = 5
 
+_MAX_STORED_NODES: Final = 50
 _MAX_NAMES: Final = 3
 
 #: The requirement that the required terms of each rule enforce.
@@ -100,6 +103,8 @@ class Recommendation:
         affinity: The pod's complete affinity after the patch. In mode observe, the affinity that it would get.
         patch: The JSON Patch (RFC 6902) for the pod. Empty in mode observe.
         nodes: The best nodes, best first.
+        expected: The nodes that the scheduler will probably choose with this affinity, at most 50.
+        n_expected: Their whole number.
         summary: One sentence on what the patch does, or why there is none.
         reasons: Explanations of the recommendation.
         avoided: The functions and workloads against which the pod gets a learned term.
@@ -108,9 +113,9 @@ class Recommendation:
         disks: Summary of the disk plan.
         harm: The model's estimate of the slowdown that the pod would suffer and cause on each node, if it has one.
         skipped_rules: Rules that were skipped because they missed their deadline or failed.
-        outcome: One of patched, unchanged and skipped.
+        outcome: One of patched, held_out, unchanged and skipped.
         cause: Why the recommendation is limited: the reason for skipping the pod, or one of halted, held_out, stale,
-            other_cluster, unsatisfiable, hpa_conflict and unknown_value. Empty otherwise.
+            other_cluster, unsatisfiable, gang, probe, refused, hpa_conflict and unknown_value. Empty otherwise.
         function: The pod's function or other workload, or empty if it is unknown.
         namespace: The pod's namespace.
         pod: The pod's name.
@@ -124,6 +129,8 @@ class Recommendation:
     affinity: Mapping[str, Any]
     patch: tuple[Mapping[str, Any], ...]
     nodes: tuple[RankedNode, ...]
+    expected: tuple[str, ...] = ()
+    n_expected: int = 0
     summary: str = ""
     reasons: tuple[RuleReason, ...]
     avoided: tuple[str, ...] = ()
@@ -163,7 +170,7 @@ class Evaluation:
         notes: Explanations of the choice of terms.
         steering: What the node terms ask the scheduler to do, such as "avoid node-1", or an empty string.
         obstacle: Why there are no such terms, as a clause.
-        n_demoted: Number of nodes after the first one that rank below it only because the patch prefers it.
+        demotions: By node index, why a node ranks lower than the rules' scores would put it, as a clause.
         rule_outcome: The advice before terms were chosen, or None if no rule ran.
     """
 
@@ -186,7 +193,7 @@ class Evaluation:
     notes: tuple[RuleReason, ...] = ()
     steering: str = ""
     obstacle: str = ""
-    n_demoted: int = 0
+    demotions: Mapping[int, str] = field(default_factory=dict)
     rule_outcome: RuleOutcome | None = None
 
     @property
@@ -200,7 +207,7 @@ class Evaluation:
 
         The isolation of a function without history does not count, because it rests on no evidence.
         """
-        if self.combined is None or self.requirements_unmet:
+        if self.combined is None or self.requirements_unmet or self.request.withheld_reason:
             return False
         learned = [
             advice
@@ -213,6 +220,13 @@ class Evaluation:
         if not any(isinstance(term, PreferredNodeTerm) and term not in proposed for term in self.terms):
             return False
         return any(each.scores is not None and np.ptp(each.scores[self.combined.order]) > 0 for each in learned)
+
+    @property
+    def has_optional_terms(self) -> bool:
+        """Whether the patch has preferred terms that nobody declared, which `Request.withheld` would leave out."""
+        rules = (advice for name, advice in self.advice_by_rule.items() if RULES[name].category != "learned")
+        declared = [term for advice in rules for term in advice.terms]
+        return any(not is_required(term) and term not in declared for term in self.terms)
 
     @property
     def requires_learned_terms(self) -> bool:
@@ -250,9 +264,11 @@ class Evaluation:
             affinity=affinity,
             patch=patch,
             nodes=self._rank_nodes(),
-            summary=self._summarize(),
+            expected=tuple(self.view.nodes.names[node] for node in self.top_nodes[:_MAX_STORED_NODES].tolist()),
+            n_expected=len(self.top_nodes),
+            summary=self.summarize(self.list_avoided()),
             reasons=tuple(self._reasons()),
-            avoided=self._list_avoided(),
+            avoided=self.list_avoided(),
             hpa=None if intents is None else intents.summary,
             hosts=None if stream_job is None else {"node": stream_job.node, "labels": stream_job.labels},
             disks=self.advice_by_rule["disks"].details() if "disks" in self.advice_by_rule else None,
@@ -265,20 +281,21 @@ class Evaluation:
             pod=request.pod.name,
         )
 
-    def _summarize(self) -> str:
+    def summarize(self, avoided: Sequence[str]) -> str:
+        """Say what the patch does, or why there is none. It names only these of the `list_avoided` workloads."""
         if self.combined is None:
             return f"{capitalize(next(self._reasons()).sentence)}."
         aims = []
         if any(map(is_required, self.terms)):
             aims.append("meet the pod's requirements")
-        if avoided := self._list_avoided():
+        if avoided:
             aims.append(f"keep the pod away from {join_names(avoided, _MAX_NAMES)}")
         if self.steering:
             aims.append(self.steering)
         if any(note.rule == "spreading" for note in self.notes):
             aims.append("spread the replicas first")
         if not aims and self.terms:
-            aims.append("follow the preferences in the reasons")
+            aims.append("follow its preferred terms")
         if not aims:
             return f"The scheduler alone places the pod, because {self.obstacle}."
         subject = (
@@ -306,9 +323,12 @@ class Evaluation:
         if any(is_required(term) and uses_node_names(term) for term in self.terms):
             yield from named_node_reasons(self.view)
 
-    def _list_avoided(self) -> tuple[str, ...]:
+    def list_avoided(self) -> tuple[str, ...]:
+        """Return the functions and workloads against which the pod gets a learned term."""
         advice = self.advice_by_rule.get("interference")
         if advice is None or self.requirements_unmet or self.request.mode == "declared":
+            return ()
+        if self.request.withheld_reason:
             return ()
         return tuple((advice.details() or {}).get("avoided", ()))
 
@@ -317,8 +337,13 @@ class Evaluation:
 
     def _explain_rank(self, combined: Combined, position: int) -> str:
         """Return why the node at a position in the ranking is not the first."""
-        if position <= self.n_demoted:
-            return f"the patch's terms make the scheduler prefer {self.view.nodes.names[combined.order[0]]}"
+        node = int(combined.order[position])
+        findings = self.advice_by_rule.get(FINDINGS_RULE)
+        levels = None if findings is None else findings.risk_levels
+        if levels is not None and levels[node] > levels[combined.order[0]]:
+            return "its risk counts first"
+        if node in self.demotions:
+            return self.demotions[node]
         criterion = find_deciding_criterion(combined.sorted_scores[0], combined.sorted_scores[position])
         return _RANK_CAUSES.get(criterion, "the other criteria count for more")
 
@@ -333,8 +358,9 @@ class Evaluation:
                 for sentences, value, note in zip(reasons, metric.values.tolist(), notes, strict=True):
                     if not math.isnan(value):
                         sentences.append(f"{metric.describe(value)}{note}")
-        for position, sentences in enumerate(reasons[1 : self.n_demoted + 1], start=1):
-            sentences.append(f"score lowered, because {self._explain_rank(self.combined, position)}")
+        for node, sentences in zip(best.tolist(), reasons, strict=True):
+            if node in self.demotions:
+                sentences.append(f"score lowered, because {self.demotions[node]}")
         scores = to_display_score(self.combined.sorted_scores[: len(best)]).tolist()
         return tuple(
             RankedNode(self.view.nodes.names[node], score, tuple(sentences))
@@ -412,6 +438,20 @@ def change_trial_role(evaluation: Evaluation, request: Request) -> Evaluation:
     return _conclude(request, results, view, policy, evaluation.decision, stale=evaluation.stale)
 
 
+def add_risks(evaluation: Evaluation, risks: ReleaseRisks) -> Evaluation:
+    """Rank the nodes and build the patch again with further risks, without running the other rules again."""
+    results = evaluation.rule_outcome
+    if results is None or not risks.by_node or FINDINGS_RULE not in results.advice_by_rule:
+        return evaluation
+    view = evaluation.view
+    policy = evaluation.policy
+    request = evaluation.request.with_input(risks)
+    advice = {**results.advice_by_rule, FINDINGS_RULE: score_open_findings(request, view, policy)}
+    combined = combine(advice.values(), len(view.nodes), policy.min_remaining_nodes)
+    results = replace(results, advice_by_rule=advice, combined=combined)
+    return _conclude(request, results, view, policy, evaluation.decision, stale=evaluation.stale)
+
+
 def _conclude(
     request: Request, results: RuleOutcome, view: View, policy: Policy, decision: str, *, stale: bool
 ) -> Evaluation:
@@ -428,7 +468,7 @@ def _conclude(
         request=request,
         view=view,
         policy=policy,
-        outcome="patched" if patch and request.mode != "observe" else "unchanged",
+        outcome=_name_outcome(request, patch),
         cause=_cause(request, satisfiable=results.satisfiable, stale=stale),
         affinity=affinity,
         patch=patch,
@@ -443,9 +483,15 @@ def _conclude(
         notes=(*results.notes, *plan.notes, *plan.agreement.notes),
         steering=plan.steering,
         obstacle=plan.obstacle,
-        n_demoted=plan.agreement.n_demoted,
+        demotions=plan.agreement.demotions,
         rule_outcome=results,
     )
+
+
+def _name_outcome(request: Request, patch: Sequence[object]) -> str:
+    if not patch or request.mode == "observe":
+        return "unchanged"
+    return "held_out" if request.trial.arm == "held-out" else "patched"
 
 
 def _skip(request: Request, view: View, policy: Policy, decision: str) -> Evaluation:
@@ -571,6 +617,8 @@ def _cause(request: Request, *, satisfiable: bool, stale: bool) -> str:
         return "other_cluster"
     if not satisfiable:
         return "unsatisfiable"
+    if request.withheld_reason:
+        return request.withheld
     return "unknown_value" if request.invalid_values or request.identity.workflow_missing else ""
 
 

@@ -76,7 +76,7 @@ RULES: Final[Mapping[str, RegisteredRule]] = {
     "added_time": RegisteredRule("learned", score_added_time),
     # Prefer empty nodes for a function that has no history, so that it can be measured.
     "unknown": RegisteredRule("learned", score_no_history),
-    # Avoid repeating a kill, and break ties in favour of nodes without an open finding.
+    # Rank the nodes with a risk last, and break ties in favour of nodes without an open finding.
     "findings": RegisteredRule("preference", score_open_findings),
     # Prefer the nodes on which the function's estimated duration is shortest.
     "fastest": RegisteredRule("learned", score_latency),

@@ -10,9 +10,9 @@ from typing import Final
 
 import numpy as np
 
-from featurestore.array_types import Floats
+from featurestore.array_types import Floats, Ints, Mask
 from pipeline.formats import join_names
-from rules.affinity.avoidance_terms import LIMITS, avoid_costly_nodes
+from rules.affinity.avoidance_terms import LIMITS, NodeCosts, avoid_costly_nodes
 from rules.affinity.node_terms import is_implied, limit_required_terms, name_best_nodes, uses_node_names
 from rules.affinity.patch_agreement import (
     Agreement,
@@ -49,6 +49,7 @@ from rules.framework.request import Request
 from rules.framework.result_combination import Combined
 from rules.framework.scheduler_model import uses_another_scheduler
 from rules.framework.score_scaling import PERCENT
+from rules.plugins.no_history import NAME as NO_HISTORY_RULE
 from rules.plugins.node_type_factors import get_node_type_factors
 from rules.plugins.schedulable import find_discouraged
 from rules.registry import RULES
@@ -80,6 +81,14 @@ class RuleOutcome:
         """Whether a user-specified requirement excludes every remaining node."""
         return any(RULES[name].category == "user_specified" for name in self.combined.emptied_by)
 
+    @property
+    def risk_levels(self) -> Ints:
+        """Each node's level of risk, shape (n_nodes,)."""
+        findings = self.advice_by_rule.get("findings")
+        if findings is None or findings.risk_levels is None:
+            return np.zeros(len(self.combined.scores), np.int64)
+        return findings.risk_levels
+
 
 @dataclass(frozen=True, slots=True, eq=False)
 class TermPlan:
@@ -93,22 +102,44 @@ class TermPlan:
 
 
 def accept_best_node(request: Request, outcome: RuleOutcome, view: View, policy: Policy) -> RuleOutcome:
-    """Leave out the terms that would keep a function's bare pod from a node that is clearly the best."""
+    """Leave out the terms that would keep the pod from a node that is clearly the best."""
+    if not outcome.combined.order.size:
+        return outcome
+    changed = {}
     advice = outcome.advice_by_rule.get("interference")
-    if advice is None or not request.is_bare_function or (pod_weights := advice.encoded_weights()) is None:
-        return outcome
+    if advice is not None and _outweighs_terms(request, outcome, advice, view, policy):
+        changed[advice.rule] = advice.accepting(int(outcome.combined.order[0])) or advice
+    isolation = outcome.advice_by_rule.get(NO_HISTORY_RULE)
+    terms = [term for term in isolation.terms if isinstance(term, PodTerm)] if isolation else []
+    if isolation and terms and _leads_to_risk(request, outcome, sum_pod_weights(terms, request, view)):
+        changed[isolation.rule] = replace(isolation, terms=(), penalties=lambda: None)
+    return replace(outcome, advice_by_rule={**outcome.advice_by_rule, **changed})
+
+
+def _leads_to_risk(request: Request, outcome: RuleOutcome, pod_weights: Floats) -> bool:
+    """Return whether all nodes that some pod terms favour most have a worse risk than the best node."""
+    order = outcome.combined.order
+    levels = outcome.risk_levels[order]
+    is_favoured = pod_weights[order] == pod_weights[order].max()
+    return bool(levels[is_favoured].min() > levels[0]) and not request.static
+
+
+def _outweighs_terms(request: Request, outcome: RuleOutcome, advice: Advice, view: View, policy: Policy) -> bool:
+    """Return whether the pod should join its aggressors on the best node: to avoid a risk, or for a large gain."""
+    pod_weights = advice.encoded_weights()
+    if pod_weights is not None and _leads_to_risk(request, outcome, pod_weights):
+        return True
+    if pod_weights is None or not request.is_bare_function:
+        return False
     if _find_obstacle(request, outcome, view, policy) or uses_karpenter(view.nodes):  # No term could name that node.
-        return outcome
+        return False
     node_weights = sum_node_weights(
         (term for term in advice.terms if isinstance(term, PreferredNodeTerm)), view.nodes
     )
     is_burst = view.inputs.get(PodBurst) is not None
     if not overrules_terms(outcome.combined, pod_weights, node_weights, is_burst=is_burst):
-        return outcome
-    if find_spreadings(request, view, policy.label_prefix):
-        return outcome
-    accepted = advice.accepting(int(outcome.combined.order[0])) or advice
-    return replace(outcome, advice_by_rule={**outcome.advice_by_rule, advice.rule: accepted})
+        return False
+    return not find_spreadings(request, view, policy.label_prefix)
 
 
 def plan_terms(request: Request, outcome: RuleOutcome, view: View, policy: Policy, *, stale: bool) -> TermPlan:
@@ -119,14 +150,18 @@ def plan_terms(request: Request, outcome: RuleOutcome, view: View, policy: Polic
         if not outcome.requirements_unmet or RULES[name].category == "user_specified"
         if request.mode != "declared" or RULES[name].category in _DECLARED
         for term in (advice.fallback_terms if name in outcome.combined.relaxed else advice.terms)
-        if not stale or is_required(term)
+        if is_required(term) or not (stale or (request.withheld_reason and RULES[name].category == "learned"))
     ]
     terms = tuple(_resolve_terms(proposed, request, outcome, view, policy))
     if uses_karpenter(view.nodes):  # Before version 1.5, it adds no node for a pod that merely prefers a node name.
         terms = tuple(term for term in terms if is_required(term) or not uses_node_names(term))
     obstacle = "the snapshot is too old" if stale else _find_obstacle(request, outcome, view, policy)
     plan = TermPlan(terms, Agreement(outcome.combined, Ranking((), outcome.combined.order[:0])), obstacle=obstacle)
-    if stale or not outcome.satisfiable or request.mode == "declared":
+    if request.withheld_reason and terms:
+        return replace(
+            plan, notes=(RuleReason("withheld", f"no advice is added, because {request.withheld_reason}"),)
+        )
+    if stale or not outcome.satisfiable or request.mode == "declared" or request.withheld_reason:
         return plan
 
     spreadings = find_spreadings(request, view, policy.label_prefix)
@@ -153,6 +188,7 @@ def _find_obstacle(request: Request, outcome: RuleOutcome, view: View, policy: P
     obstacles = {
         "the mode is declared": request.mode == "declared",
         "a trial withholds the advice": request.trial.withholds_learned_terms,
+        request.withheld_reason: bool(request.withheld_reason),
         "no node is known on which it can run": not outcome.combined.order.size,
         "a manifest outlives the present state of the cluster": request.static,
         "it names another scheduler, whose aims are unknown": uses_another_scheduler(pod.spec),
@@ -170,31 +206,52 @@ def _avoid_nodes(
 ) -> TermPlan:
     """Add the capped terms, and find the nodes on which the pod is expected."""
     combined = outcome.combined
-    advice = outcome.advice_by_rule.get("added_time")
-    added_time = None if advice is None else advice.added_time
+    added_time = _sum_added_time(outcome)
+    levels = outcome.risk_levels
+    findings = outcome.advice_by_rule.get("findings")
+    avoids_risk = findings is not None and findings.knows_workload and bool(np.ptp(levels[combined.order]))
     obstacle = plan.obstacle
     if not obstacle and any(isinstance(term, PreferredNodeTerm) for term in plan.terms):
         obstacle = "its declared preference for hardware or hosts comes first"
-    if not obstacle and added_time is None:
+    if not obstacle and added_time is None and not avoids_risk:
         obstacle = "its CPU usage or the load of the nodes is not known"
-    if added_time is None or obstacle:
-        added_time = np.zeros(len(view.nodes))
-    else:
-        added_time = added_time.copy()
-        findings = outcome.advice_by_rule.get("findings")
-        if findings is not None and isinstance(findings.scores, np.ndarray):
-            added_time[findings.scores < 0] += LIMITS.full_grade  # The pod could repeat a kill there.
-        added_time[find_discouraged(view.nodes, request.pod.tolerations) | view.nodes.is_short_of_memory] = np.inf
+
     pod_weights = _sum_pod_weights(plan.terms, request, outcome, view)
-    avoidance = avoid_costly_nodes(request, view, combined.order, added_time, spreadings, pod_weights)
+    is_unattractive = find_discouraged(view.nodes, request.pod.tolerations) | view.nodes.is_short_of_memory
+    penalties: dict[str, Floats | Mask] = {
+        "the patch's terms against the pods there count first": -pod_weights,
+        "the node is short of memory, or its taint discourages the pod": is_unattractive,
+    }
+    no_time = np.zeros(len(view.nodes))
+    costs = NodeCosts(no_time if added_time is None else added_time, levels, pod_weights, penalties)
+    avoidance = avoid_costly_nodes(request, view, combined, costs, spreadings, may_name_nodes=not obstacle)
     names = [view.nodes.names[node] for node in avoidance.avoided]
+    agreement = avoidance.agreement
+    best = agreement.combined.order[0]
+    if (plan.terms or avoidance.terms) and best not in agreement.ranking.top:
+        message = (
+            f"{view.nodes.names[best]} ranks first, but the scheduler will probably choose"
+            f" {view.nodes.names[agreement.ranking.top[0]]}, because it spreads replicas and requests"
+        )
+        agreement = replace(agreement, notes=(RuleReason("patch", message),))
     return replace(
         plan,
         terms=(*plan.terms, *avoidance.terms),
-        agreement=Agreement(combined, Ranking((), avoidance.expected)),
+        agreement=agreement,
         steering=f"avoid {join_names(names, _MAX_NAMES)} unless its own aims count for more" if names else "",
         obstacle=obstacle or avoidance.obstacle,
     )
+
+
+def _sum_added_time(outcome: RuleOutcome) -> Floats | None:
+    """Return the time that the pod adds on each node, or what stands for it. None means that it is unknown."""
+    advice = outcome.advice_by_rule.get("added_time")
+    added_time = None if advice is None else advice.added_time
+    for rule in outcome.advice_by_rule.values():
+        if rule.cap_shares is not None:
+            penalty = LIMITS.full_grade * rule.cap_shares(outcome.combined.order)
+            added_time = penalty if added_time is None else added_time + penalty
+    return added_time
 
 
 def _rank_nodes(plan: TermPlan, request: Request, outcome: RuleOutcome, view: View, policy: Policy) -> TermPlan:
@@ -230,7 +287,9 @@ def _rank_nodes(plan: TermPlan, request: Request, outcome: RuleOutcome, view: Vi
     )
     plan = replace(plan, terms=(*plan.terms, *agreement.ranking.terms), agreement=agreement, obstacle=obstacle)
     if not agreement.ranking.terms:
-        return replace(plan, obstacle=obstacle or "no term can select the better nodes, or all are equal")
+        is_even = scores[0] - scores[-1] < PERCENT
+        cause = "the nodes that it can use are about equally good" if is_even else "no term can select the best nodes"
+        return replace(plan, obstacle=obstacle or cause)
     return replace(plan, steering=f"prefer {view.nodes.names[agreement.combined.order[0]]}")
 
 

@@ -12,12 +12,12 @@ from datetime import datetime
 import msgspec
 import pyarrow as pa
 
-from diagnosis.findings.short_names import omit_kind
-from featurestore.records.finding_parts import Action
+from featurestore.records.actions import Action
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.verdicts import Reason
 from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
 from pipeline.formats import capitalize
+from pipeline.objects.workloads import omit_kind
 from pipeline.workload_names import WorkloadName, replace_names
 from rules.affinity.pod_terms import find_term_obstacle
 from rules.plugins.interference import FOLLOWS_LOAD
@@ -129,6 +129,8 @@ class _Checker:
         """
         if not isinstance(finding, NoisyNeighbour):
             return WebhookStatus(False, "The webhook only separates noisy neighbours. Follow the plan.")
+        if finding.within_pod:
+            return WebhookStatus(False, "No placement can end harm within one pod. Follow the plan.")
         if finding.reason == Reason.INCIDENT:
             return WebhookStatus(False, "The webhook does not act on a single incident. Follow the plan.")
         if finding.slowdown is not None and finding.slowdown < self._policy.min_slowdown:

@@ -1,4 +1,4 @@
-"""Shared fixtures, the marker ``external``, and the report of CPU time."""
+"""Shared fixtures, the markers that imply others, and the report of CPU time."""
 
 import contextlib
 import functools
@@ -15,12 +15,13 @@ from pathlib import Path
 import kubernetes_validate.utils
 import pytest
 import typer.main
+from httpx._config import DEFAULT_TIMEOUT_CONFIG
 from httpx._transports import default as httpx_transports
 from hypothesis import settings
 
-from featurestore.store import migrations
+from featurestore.store.engine import migrations
 from pipeline import retry
-from tests.support.locations import REPOSITORY, SHARED
+from testbed.locations import REPOSITORY, SHARED
 
 # Deadlines would fail on a busy machine. CI always tries the same examples.
 settings.register_profile("steady", deadline=None, derandomize="CI" in os.environ)
@@ -69,17 +70,30 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the tests that need a program or an external input, and skip those whose program is missing."""
     for item in items:
-        if (
-            _EXTERNAL_MARKERS.intersection(marker.name for marker in item.iter_markers())
-            or _EXTERNAL_FIXTURES.intersection(getattr(item, "fixturenames", ()))
-            or any(item.path.is_relative_to(directory) for directory in _EXTERNAL_DIRECTORIES)
-        ):
-            item.add_marker(pytest.mark.external)
-        programs = [program for marker in item.iter_markers("external") for program in marker.args]
-        if missing := [program for program in programs if shutil.which(program) is None]:
-            item.add_marker(pytest.mark.skip(reason=f"not installed: {', '.join(missing)}"))
+        _mark_external(item)
+        _mark_extended(item)
+
+
+def _mark_external(item: pytest.Item) -> None:
+    """Mark a test that needs a program or an external input, and skip it if its program is missing."""
+    if (
+        _EXTERNAL_MARKERS.intersection(marker.name for marker in item.iter_markers())
+        or _EXTERNAL_FIXTURES.intersection(getattr(item, "fixturenames", ()))
+        or any(item.path.is_relative_to(directory) for directory in _EXTERNAL_DIRECTORIES)
+    ):
+        item.add_marker(pytest.mark.external)
+    programs = [program for marker in item.iter_markers("external") for program in marker.args]
+    if missing := [program for program in programs if shutil.which(program) is None]:
+        item.add_marker(pytest.mark.skip(reason=f"not installed: {', '.join(missing)}"))
+
+
+def _mark_extended(item: pytest.Item) -> None:
+    """Mark all but the first case of a test with ``extended_cases``. An extended test is also slow."""
+    if item.get_closest_marker("extended_cases") and any(item.callspec.indices.values()):
+        item.add_marker(pytest.mark.extended)
+    if item.get_closest_marker("extended"):
+        item.add_marker(pytest.mark.slow)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -173,6 +187,14 @@ def _retry_quickly() -> Iterator[None]:
     """Shorten the backoff between the attempts of a failed request."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(retry, "INITIAL_BACKOFF_S", 0.002)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _wait_for_slow_responses() -> Iterator[None]:
+    """Raise the default of httpx, because a test's server can take more than five seconds on a busy machine."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(DEFAULT_TIMEOUT_CONFIG, "read", 60.0)
         yield
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from colocation_advisor.demo import recording, service_scan
 from colocation_advisor.demo.fix_story import load_fix_story
-from tests.support.locations import REPOSITORY
-from tests.support.prometheus import start_prometheus
+from testbed.locations import REPOSITORY
+from testbed.programs.prometheus import start_prometheus
 from tools.recorder.assemble import write_json
 from tools.recorder.prometheus_responses import record_responses, write_responses
 from tools.service_recorder.prometheus_data import HISTORY_FILE, forward_to

@@ -20,10 +20,10 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [demo test, test-slow, test-spark, test-lowest, site]
+        target: [demo test, test-slow, test-extended, test-spark, site]
         python: ["3.14"]
         include:
-          - {target: test-newest, python: "3.15"}
+          - {target: demo test PYTHON=python3.15, python: "3.15"}
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
@@ -31,7 +31,7 @@ jobs:
           python-version: ${{ matrix.python }}
       # The runner already has Chromium, OpenSSL and Java 17.
       - name: Install Prometheus and Alertmanager
-        if: matrix.target == 'test-slow'
+        if: matrix.target == 'test-slow' || matrix.target == 'test-extended'
         run: sudo apt-get update && sudo apt-get install -y --no-install-recommends prometheus prometheus-alertmanager
       - run: make ${{ matrix.target }}
 

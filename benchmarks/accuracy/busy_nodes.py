@@ -19,9 +19,9 @@ from benchmarks.accuracy.scoring import (
     score_share,
 )
 from benchmarks.accuracy.services import MIN_SHARED_MINUTES, score_simulation
-from benchmarks.simulation import extremes
-from benchmarks.simulation.independent import clustersim
 from colocation_advisor import Result, analyze
+from testbed.simulation import extremes
+from testbed.simulation.independent import clustersim
 
 _HOT_SEEDS: Final = (9104, 9105, 9106)
 _simulate = partial(clustersim.simulate, nodes=10, days=1, step=300)

@@ -23,14 +23,14 @@ from benchmarks.accuracy.scoring import (
     label_simulated,
     score_pairs,
 )
-from benchmarks.simulation.independent import cosim, functionsim
-from benchmarks.simulation.openwhisk import Conditions, History, simulate
 from colocation_advisor import FunctionInterferenceModel
 from colocation_advisor.demo import recording
 from colocation_advisor.demo.replay_environment import replay
 from colocation_advisor.demo.run import collect_and_learn
 from featurestore.array_types import Floats
 from jobs.config import load_settings
+from testbed.simulation.independent import cosim, functionsim
+from testbed.simulation.openwhisk import Conditions, History, simulate
 
 #: A simulated pair should be found if it has this many effective overlaps.
 _MIN_OVERLAPS: Final = 30

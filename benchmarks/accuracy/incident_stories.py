@@ -7,10 +7,10 @@ import numpy as np
 
 from benchmarks.accuracy.scoring import read_accusations
 from diagnosis.incidents.steps import find_runs
-from pipeline.counted_resources import CONNTRACK
+from pipeline.monitoring.counted_resources import CONNTRACK
 from pipeline.node_timeline import OPERATION_BYTES, NodeTimeline, ReportedStatus
 from pipeline.node_timeline import PodSeries as P
-from tests.support.incident_nodes import GIB, PRESSURES, SketchedNode, SketchedPod, draw_bursts
+from testbed.sketches.incident_nodes import GIB, PRESSURES, SketchedNode, SketchedPod, draw_bursts
 
 WEB: Final = "shop/deployment/web"
 CART: Final = "shop/deployment/cart"

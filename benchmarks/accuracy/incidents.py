@@ -19,8 +19,8 @@ from benchmarks.accuracy.scoring import SEEDS, Best, Score, ScorecardRow, Scores
 from diagnosis.incidents.procedure import find_incidents
 from pipeline.collectors.windows.counters import Grid
 from pipeline.node_timeline import PodSeries
-from tests.support.incident_nodes import PRESSURES, START, drop_period, drop_series, export_series, format_samples
-from tests.support.timeline_reader import read_timelines
+from testbed.fakes.timeline_reader import read_timelines
+from testbed.sketches.incident_nodes import PRESSURES, START, drop_period, drop_series, export_series, format_samples
 
 RECORDED_SINCE: Final = 1_798_455_075
 RECORDED_UNTIL: Final = RECORDED_SINCE + 900

@@ -18,9 +18,9 @@ import numpy as np
 from benchmarks.reporting import require_programs
 from colocation_advisor import Result, scan
 from colocation_advisor.cli import main
-from tests.support import prometheus
-from tests.support.incident_nodes import RawSeries
-from tests.support.locations import REPOSITORY
+from testbed.locations import REPOSITORY
+from testbed.programs import prometheus
+from testbed.sketches.incident_nodes import RawSeries
 
 OWN_INPUTS: Final = REPOSITORY / "tests" / "inputs"
 RECORDINGS: Final = REPOSITORY / "benchmarks" / "recordings"

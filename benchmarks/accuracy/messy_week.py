@@ -9,7 +9,7 @@ from diagnosis.incidents.steps import find_runs
 from featurestore.array_types import Floats
 from pipeline.node_timeline import NodeTimeline, ReportedStatus
 from pipeline.node_timeline import PodSeries as P
-from tests.support.incident_nodes import GIB, SketchedNode, SketchedPod, draw_bursts
+from testbed.sketches.incident_nodes import GIB, SketchedNode, SketchedPod, draw_bursts
 
 STEPS_PER_DAY: Final = 2880
 _SERVICES: Final = 120

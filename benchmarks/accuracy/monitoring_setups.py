@@ -21,7 +21,7 @@ from benchmarks.accuracy.inputs import RECORDINGS, format_period, read_series, s
 from benchmarks.accuracy.scoring import Best, Score, ScorecardRow, Scores
 from colocation_advisor.demo.fake_servers import list_handler, serve_json, write_kubeconfig
 from colocation_advisor.demo.service_scan import LIST_PATHS
-from pipeline.inventory import EXPORTERS, Exporter
+from pipeline.monitoring.inventory import EXPORTERS, Exporter
 
 _Stored = tuple[str, dict[str, str]] | None
 _Relabel = Callable[[str, dict[str, str]], _Stored]

@@ -16,10 +16,10 @@ from sklearn.linear_model import Ridge
 
 from benchmarks.accuracy.scoring import MIN_HARMFUL, PAIR, SEEDS, Best, Score, ScorecardRow, Scores
 from benchmarks.reporting import MissingRequirement
-from benchmarks.simulation.spells import Spell, lay_out_spells, name_function
 from colocation_advisor import FunctionInterferenceModel
 from featurestore.array_types import Floats, Ints
-from tests.support.locations import SHARED
+from testbed.locations import SHARED
+from testbed.simulation.spells import Spell, lay_out_spells, name_function
 
 _SPAN_NODES: Final = 3
 #: The t-test needs this many runs with and without the neighbour, and has this false discovery rate.

@@ -4,6 +4,8 @@ from typing import Final
 
 from benchmarks.accuracy import (
     busy_nodes,
+    first_day,
+    function_advice,
     functions,
     incidents,
     monitoring_setups,
@@ -21,6 +23,8 @@ ROWS: Final = (
     *rollouts.ROWS,
     *weeks.ROWS,
     *functions.ROWS,
+    *function_advice.ROWS,
+    *first_day.ROWS,
     *public_functions.ROWS,
     *incidents.ROWS,
     *monitoring_setups.ROWS,

@@ -24,13 +24,13 @@ from benchmarks.accuracy.scoring import (
     score_pairs,
     score_share,
 )
-from benchmarks.simulation.independent import servicesim
-from benchmarks.simulation.services import Scenario, simulate_services
-from benchmarks.simulation.situations import SITUATIONS, simulate_situation
 from colocation_advisor import Result, analyze, datasets, scan
 from colocation_advisor.demo import service_scan
 from featurestore.array_types import Floats
 from pipeline.collectors.windows.survey import choose_window_length
+from testbed.simulation.independent import servicesim
+from testbed.simulation.services import Scenario, simulate_services
+from testbed.simulation.situations import SITUATIONS, simulate_situation
 
 #: A simulated pair should be found if it shared a node for this long.
 MIN_SHARED_MINUTES: Final = 60

@@ -12,11 +12,11 @@ import pandas as pd
 
 from benchmarks.accuracy.inputs import run_command
 from benchmarks.accuracy.scoring import Best, Score, ScorecardRow, Scores, score_count, score_share
-from benchmarks.simulation.weeks import END, FIX, OUTAGE, STORIES, THIRD_BURST, simulate_weeks
 from featurestore.arrow_conversion import to_frame
 from interference.windows.analysis import fit_slice, pool_slices
 from interference.windows.pooling.slices import SliceEstimates
 from pipeline.importers.frames import convert_windows
+from testbed.simulation.weeks import END, FIX, OUTAGE, STORIES, THIRD_BURST, simulate_weeks
 
 #: A warning needs a collection and a fit, so an hour of data is what two hours leave.
 _WARNING_DUE: Final = THIRD_BURST + 1

@@ -15,7 +15,15 @@ import numpy as np
 
 from featurestore.array_types import Floats
 from pipeline.node_timeline import PodSeries as P
-from tests.support.incident_nodes import GIB, START, RawSeries, SketchedNode, SketchedPod, draw_bursts, export_series
+from testbed.sketches.incident_nodes import (
+    GIB,
+    START,
+    RawSeries,
+    SketchedNode,
+    SketchedPod,
+    draw_bursts,
+    export_series,
+)
 
 NIGHTLY: Final = "batch/cronjob/nightly"
 LEAK: Final = "data/deployment/leak"

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.collection.activation_pages import NEWEST, write_pages
-from featurestore.store import ingest
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.writes import ingest
 from pipeline.records import Batch
 
 #: Records per batch. This is enough for a transaction to write row groups as well as the write-ahead log.

@@ -19,7 +19,7 @@ from pydantic import SecretStr
 from benchmarks.collection.fake_sources import serve_kubernetes, serve_openwhisk, serve_prometheus
 from benchmarks.processes import enter_in_subprocess, peak_memory_mib, run_in_subprocess
 from benchmarks.reporting import Figure
-from featurestore.store.database import MAX_LOCK_TIME, Store
+from featurestore.store.engine.database import MAX_LOCK_TIME, Store
 from interference.registry.snapshot_builder import publish_snapshot
 from jobs.config import (
     ClusterSettings,

@@ -16,8 +16,8 @@ import numpy as np
 from pipeline.collectors import nodes as node_collector
 from pipeline.collectors import placements
 from pipeline.collectors.windows.survey import CPU, DISK, MEMORY, NETWORK, THROTTLING
-from tests.support import kube_objects, kube_server
-from tests.support.http_server import ReceivedRequest, Reply, serve_http
+from testbed.fakes import kube_objects, kube_server
+from testbed.fakes.http_server import ReceivedRequest, Reply, serve_http
 
 #: The number of distinct time series values.
 _VALUES = 97

@@ -11,8 +11,8 @@ from benchmarks.collection.activation_pages import NEWEST, write_pages
 from benchmarks.collection.crash_recovery import kill_repeatedly
 from benchmarks.processes import peak_memory_mib, run_in_subprocess
 from benchmarks.reporting import ROUNDS, Figure, summarize
-from featurestore.store import ingest
-from featurestore.store.database import Store, staging_connection
+from featurestore.store.engine.database import Store, staging_connection
+from featurestore.store.writes import ingest
 from pipeline.records import Batch
 
 RECORDS = 1_000_000

@@ -26,8 +26,8 @@ import numpy as np
 from benchmarks.collection.changing_cluster import DATABASE, LEAK, NIGHTLY, ChangingCluster
 from benchmarks.processes import wait_for_peak_memory_mib
 from benchmarks.reporting import Figure, require_programs
-from tests.support.incident_nodes import START, RawSeries
-from tests.support.prometheus import start_victoria_metrics
+from testbed.programs.prometheus import start_victoria_metrics
+from testbed.sketches.incident_nodes import START, RawSeries
 
 DAYS = 7
 MAX_MEMORY_MIB = 4096

@@ -1,4 +1,4 @@
-"""Import of OTLP spans, compared with DuckDB reading the same fields, and a collection that finds nothing new."""
+"""Import of OTLP spans against DuckDB reading the same fields, a collection that finds nothing new, and receiving."""
 
 import json
 import random
@@ -12,13 +12,14 @@ from pathlib import Path
 
 from benchmarks.processes import peak_memory_mib, run_in_subprocess
 from benchmarks.reporting import Figure
-from featurestore.store.database import staging_connection
+from benchmarks.serving.trace_flood import measure_flood
+from featurestore.store.engine.database import staging_connection
 from jobs.config import Settings
 from jobs.history.importing import import_files
 
 SPANS = 1_000_000
 FILES = 1_000
-_MAX_RATIO = 3
+_MAX_RATIO = 1.6
 _MAX_MIB = 600
 _MAX_IDLE_RATIO = 2
 _TRACES_PER_REQUEST = 200
@@ -38,7 +39,7 @@ CREATE OR REPLACE TEMP TABLE requests AS FROM read_json(?, format = 'newline_del
 
 
 def run(scale: float = 1.0) -> list[Figure]:
-    """Import ``1,000,000 * scale`` spans, and collect from ``1,000 * scale`` files and from ten times as many."""
+    """Import and send ``1,000,000 * scale`` spans. Collect from ``1,000 * scale`` files and ten times as many."""
     n_requests = max(1, round(SPANS * scale / len(_TRACE) / _TRACES_PER_REQUEST))
     n_files = max(1, round(FILES * scale))
     rng = random.Random(1)
@@ -51,6 +52,8 @@ def run(scale: float = 1.0) -> list[Figure]:
         seconds, memory = run_in_subprocess(_measure_import, file, 2 * n_requests * _TRACES_PER_REQUEST)
         baseline_s = run_in_subprocess(_measure_baseline, file)
         few_s, many_s = (_measure_idle_collection(directory / str(n), n, rng) for n in (n_files, 10 * n_files))
+        requests = [_build_request(number, _TRACES_PER_REQUEST, rng) for number in range(20)]
+        flood = measure_flood(directory, requests, _TRACES_PER_REQUEST * len(_TRACE), n_requests)
     ratio = seconds / baseline_s
     return [
         Figure(
@@ -68,6 +71,7 @@ def run(scale: float = 1.0) -> list[Figure]:
             met=many_s / few_s <= _MAX_IDLE_RATIO,
             note=f"{10 * n_files:,} files; baseline: {n_files:,}",
         ),
+        *flood,
     ]
 
 

@@ -13,8 +13,8 @@ import pyarrow as pa
 from benchmarks.gain.world import DAY, NODES, ZONES, Change, Run, World
 from colocation_advisor._training import CLUSTER, train_model
 from diagnosis.problems.published import read_evidence
-from featurestore.records import finding_parts
-from featurestore.records.finding_parts import Action, ActionKind
+from featurestore.records import actions as action_records
+from featurestore.records.actions import Action, ActionKind
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import RETENTION
 from featurestore.snapshot import Snapshot
@@ -22,11 +22,11 @@ from jobs.assessment import AssessmentOptions, assess
 from pipeline.importers.frames import convert_windows
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import Batch, KubeContext, Taint
-from remedies.options.batch_pool import TAINT
-from remedies.options.dedicate_nodes import build_placement
+from remedies.options.placement.batch_pool import TAINT
+from remedies.options.placement.dedicate_nodes import build_placement
 from rules.affinity.node_terms import HOSTNAME
 from rules.affinity.pod_terms import split_weight
-from tests.support import plan_clusters
+from testbed.fakes import plan_clusters
 
 PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
 _CONSENT: Final = {"annotations": {"colocation.internal/allow-batch-pool": "true"}}
@@ -163,7 +163,7 @@ def _add_nodes(world: World, change: Change, summary: str, examples: list[int]) 
     return list(range(first, first + count))
 
 
-def _edit_workload(world: World, change: Change, step: finding_parts.Change) -> None:
+def _edit_workload(world: World, change: Change, step: action_records.Change) -> None:
     number = world.names.index(step.target)
     text = json.dumps(step.patch) + step.summary
     if step.pod_resources:

@@ -16,7 +16,7 @@ from benchmarks.gain.world import AGENT_REQUESTS, NODES, ZONES, Change, Run, Ste
 from benchmarks.placement.cluster import NAMESPACE, PODS, Cluster, start_cluster
 from benchmarks.reporting import Figure
 from featurestore.snapshot import Snapshot
-from tests.support.plan_clusters import HOSTNAME, ZONE
+from testbed.fakes.plan_clusters import HOSTNAME, ZONE
 
 _CASE: Final = "kube-hot-13301"
 _MAX_DIFFERENCE: Final = 0.08

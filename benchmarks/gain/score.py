@@ -23,7 +23,7 @@ from benchmarks.gain import advisor, webhook
 from benchmarks.gain.rivals import RIVALS
 from benchmarks.gain.world import DAY, Change, Outcome, Run, World
 from benchmarks.reporting import Figure
-from featurestore.records.finding_parts import Action, ActionKind
+from featurestore.records.actions import Action, ActionKind
 
 CASES: Final = (
     "kube-hot-1001",

@@ -9,8 +9,8 @@ from typing import Final, NamedTuple
 import numpy as np
 from scipy.stats import poisson
 
-from benchmarks.simulation.independent import clustersim as sim
 from featurestore.array_types import Floats
+from testbed.simulation.independent import clustersim as sim
 
 #: Beyond this load, requests are shed, and the wait grows only in proportion to the demand.
 _MAX_LOAD: Final = 0.97

@@ -16,7 +16,6 @@ import pyarrow as pa
 
 from benchmarks.gain.advisor import PREFERRED, Model, describe_workload, read_terms
 from benchmarks.gain.world import DAY, NODES, ZONES, Run, Steering, World
-from benchmarks.simulation.independent.clustersim import START_MS
 from colocation_advisor._training import CLUSTER
 from colocation_advisor.server.state.assumed_pods import AssumedPods
 from colocation_advisor.server.state.snapshot_loader import StateLoader
@@ -24,15 +23,16 @@ from colocation_advisor.server.webhook.admission_review import AdmissionRequest,
 from colocation_advisor.server.webhook.advisor import Advisor
 from colocation_advisor.server.webhook.decider import Decider
 from featurestore.snapshot import TABLES, Snapshot
-from featurestore.store.cpu_usage import read_cpu_usage
-from featurestore.store.database import staging_connection
+from featurestore.store.engine.database import staging_connection
+from featurestore.store.reads.cpu_usage import read_cpu_usage
 from pipeline.objects import pod_from_mapping
 from pipeline.records import KubeContext, Node, Pod
 from rules.affinity.node_selector_matching import term_mask
 from rules.view.policy_settings import Policy
 from rules.view.updates import Changes, apply_changes
 from rules.view.view import View, build_view, index_snapshot
-from tests.support import plan_clusters
+from testbed.fakes import plan_clusters
+from testbed.simulation.independent.clustersim import START_MS
 
 _COLLECTION_MINUTES: Final = 5
 _WEBHOOK_REPLICAS: Final = 2

@@ -22,8 +22,8 @@ import pandas as pd
 from numba import njit
 
 from benchmarks.gain.second_model import Caches
-from benchmarks.simulation.independent import clustersim as sim
 from featurestore.array_types import Floats, Ints, Mask
+from testbed.simulation.independent import clustersim as sim
 
 DAY: Final = 1440
 NODES: Final = 10

@@ -11,10 +11,10 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from benchmarks.histories.cluster import HOUR, MINUTE, Key, PlantedHarm, SketchedCluster, to_time
-from benchmarks.histories.generator import HOURS, SERVICES, TENANT, History, build_state, play_history
 from benchmarks.histories.product import Document, Product, connect, use_api
-from tests.support.incident_nodes import drop_period
+from testbed.sketches.cluster import HOUR, MINUTE, Key, PlantedHarm, SketchedCluster, to_time
+from testbed.sketches.generator import HOURS, SERVICES, TENANT, History, build_state, play_history
+from testbed.sketches.incident_nodes import drop_period
 
 #: The field that counts each kind of disruption.
 _COUNTS: Final = {"oom_kill": "kills", "eviction": "evictions"}

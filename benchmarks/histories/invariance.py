@@ -15,14 +15,14 @@ import numpy as np
 
 from benchmarks.accuracy.incident_truth import read_events
 from benchmarks.accuracy.inputs import RECORDINGS, read_series
-from benchmarks.histories.cluster import STEP_S
-from benchmarks.histories.generator import draw_history, play_history
 from diagnosis.incidents.procedure import find_incidents
 from pipeline.collectors.windows.counters import Grid
 from pipeline.collectors.windows.provenance import MONITORING_NAMESPACES
 from pipeline.collectors.windows.survey import CPU, MEMORY
-from tests.support.incident_nodes import START, RawSeries
-from tests.support.timeline_reader import read_timelines
+from testbed.fakes.timeline_reader import read_timelines
+from testbed.sketches.cluster import STEP_S
+from testbed.sketches.generator import draw_history, play_history
+from testbed.sketches.incident_nodes import START, RawSeries
 
 _RECORDED: Final = ("incidents", "kernel-oom", "exits", "stack")
 _RECORDED_STEP_S: Final = 15

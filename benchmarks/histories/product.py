@@ -12,13 +12,12 @@ from unittest import mock
 
 import msgspec
 
-from benchmarks.histories.cluster import to_time
 from colocation_advisor.cli import main
 from colocation_advisor.scanner.connection import ClusterView
 from colocation_advisor.server.metrics.findings import finding_metrics
 from diagnosis.problems.published import read_plan
 from featurestore.records.incidents import Incident
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.registry.snapshot_builder import publish_snapshot
 from interference.registry.snapshot_file import load_snapshot
 from jobs.config import load_settings
@@ -30,9 +29,10 @@ from jobs.history.window_collection import SCRAPE_DELAY
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import Period
-from tests.support.fake_prometheus import FakePrometheus
-from tests.support.incident_nodes import RawSeries, format_samples
-from tests.support.prometheus import start_prometheus
+from testbed.fakes.fake_prometheus import FakePrometheus
+from testbed.programs.prometheus import start_prometheus
+from testbed.sketches.cluster import to_time
+from testbed.sketches.incident_nodes import RawSeries, format_samples
 
 Document = dict[str, Any]
 _CLUSTER: Final = "c"

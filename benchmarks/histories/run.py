@@ -7,9 +7,9 @@ from collections import Counter
 from pathlib import Path
 
 from benchmarks.histories.checks import RULES, add_variants, find_violations, observe
-from benchmarks.histories.generator import History, draw_history
 from benchmarks.reporting import Figure, require_programs
 from jobs.runtime import logs
+from testbed.sketches.generator import History, draw_history
 
 _CRASH = "no exception"
 

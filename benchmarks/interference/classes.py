@@ -13,10 +13,10 @@ import pandas as pd
 
 from benchmarks.interference.methods import name_functions, train_model
 from benchmarks.reporting import Figure
-from benchmarks.simulation import cluster
 from featurestore.arrow_conversion import to_frame
 from featurestore.schemas import WINDOW_PAIRS
 from interference.profiles.interference_profiles import build_interference_profiles
+from testbed.simulation import cluster
 
 SEEDS = tuple(range(780_001, 780_006))
 _SETTING = cluster.ScenarioConfig(functions=300, activations=60_000, zipf=1.2, hosts=0, policy=cluster.RANDOM)
@@ -41,7 +41,7 @@ def draw_cluster(seed: int) -> tuple[cluster.Scenario, pd.Series[str]]:
 
 def run(scale: float = 1.0) -> list[Figure]:
     """Return the figures of all functions of ``5 * scale`` clusters, but at least one."""
-    rows = pd.concat(_classify(seed) for seed in SEEDS[: max(1, round(len(SEEDS) * scale))])
+    rows = pd.concat(classify_functions(seed) for seed in SEEDS[: max(1, round(len(SEEDS) * scale))])
     is_right = rows["interference_class"].eq(rows["truth"])
     has_class = rows["interference_class"].ne("unknown")
     figures = [
@@ -57,7 +57,8 @@ def run(scale: float = 1.0) -> list[Figure]:
     return [*figures, Figure("noisy or sensitive, but called neutral", is_missed.mean(), "", 1.0)]
 
 
-def _classify(seed: int) -> pd.DataFrame:
+def classify_functions(seed: int) -> pd.DataFrame:
+    """Return the profile of each function in a cluster, with its ``truth`` and its ``activations``."""
     scenario, truth = draw_cluster(seed)
     records = cluster.run(scenario)
     model = train_model(scenario, records)

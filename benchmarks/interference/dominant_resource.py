@@ -9,8 +9,8 @@ from sklearn.metrics import f1_score
 
 from benchmarks.interference.metrics import Floats
 from benchmarks.reporting import Figure
-from benchmarks.simulation import cluster
 from interference.profiles import function_profiles
+from testbed.simulation import cluster
 
 _CLASSES = np.array([*function_profiles.RESOURCES, "mixed"])
 #: The "informed" method samples this many functions from the simulator, and tries these weights for "mixed".

@@ -16,17 +16,17 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from benchmarks.interference.metrics import Floats, ScoredPairs
-from benchmarks.simulation import cluster
-from benchmarks.simulation.design_matrices import build_designs, naive_ratio
 from benchmarks.training.activations import END, fit_period, to_activation_table
 from featurestore.arrow_conversion import to_codes, to_floats, to_frame
 from featurestore.factor_columns import PRESSURES, SENSITIVITIES
-from featurestore.store.database import Store
-from featurestore.store.ingest import ingest
+from featurestore.store.engine.database import Store
+from featurestore.store.writes.ingest import ingest
 from interference.profiles.function_profiles import AMOUNTS
 from interference.training.engines.base import TrainingOptions, TrainingResult
 from pipeline.records import Batch, Period
 from pipeline.schemas import PROFILES
+from testbed.simulation import cluster
+from testbed.simulation.design_matrices import build_designs, naive_ratio
 
 Ints = NDArray[np.int64]
 
@@ -45,7 +45,8 @@ def evaluate_methods(scenario: cluster.Scenario) -> dict[str, ScoredPairs]:
     overlaps = np.zeros(len(probability))
     pairs = model.tables["pairs"]
     position = to_codes(pairs["victim"], pa.array(names)) * len(names) + to_codes(pairs["aggressor"], pa.array(names))
-    probability[position] = to_floats(pairs["probability"])
+    has_estimate = pairs["probability"].is_valid().to_numpy() | pairs["slowdown"].is_null().to_numpy()
+    probability[position[has_estimate]] = to_floats(pairs["probability"])[has_estimate]
     overlaps[position] = to_floats(pairs["effective_overlaps"])
     probabilities = {
         "ours": probability,

@@ -28,7 +28,7 @@ from benchmarks.interference.metrics import (
     unseen_pairs,
 )
 from benchmarks.reporting import Figure
-from benchmarks.simulation import cluster
+from testbed.simulation import cluster
 
 #: Seeds of the reported scenarios, which were not used for tuning.
 SEEDS = tuple(range(770_001, 770_011))

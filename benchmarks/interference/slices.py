@@ -10,22 +10,25 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pyarrow as pa
 
 from benchmarks.reporting import Figure
-from benchmarks.simulation import cluster, openwhisk
 from benchmarks.training.activations import END, to_activation_table
 from featurestore.array_types import Floats
 from featurestore.arrow_conversion import to_codes, to_floats
 from featurestore.records.verdicts import Verdict
-from featurestore.store.database import Store
-from featurestore.store.ingest import ingest
+from featurestore.store.engine.database import Store
+from featurestore.store.reads.training_data import Histogram
+from featurestore.store.writes.ingest import ingest
 from interference.registry.snapshot_file import load_snapshot
-from jobs.config import LearnSettings, Settings, StoreSettings
+from interference.training import slicing
+from jobs.config import Settings, StoreSettings
 from jobs.history.learn import run_training
 from pipeline.records import Batch
+from testbed.simulation import cluster, openwhisk
 
 #: Tuning used the seeds 11 and 12.
 SEEDS = (201, 202)
@@ -108,9 +111,15 @@ def _measure(rows: pa.Table, names: Sequence[str], slowdown: Floats) -> list[lis
         paths = StoreSettings(path=Path(directory, "history.duckdb"))
         ingest(Store(paths.path), "bench", Batch("activations", rows), collected=END)
         for limit in (len(rows), round(1.1 * len(rows) / N_SLICES)):
-            run_training(Settings(store=paths, learn=LearnSettings(activations=limit)), "bench", now=lambda: END)
+            # A low `learn.activations` would also take away the earlier runs that a fit reads by default.
+            with patch.object(slicing, "_is_full", partial(_exceeds, limit)):
+                run_training(Settings(store=paths), "bench", now=lambda: END, full=True)
             results.append(_score(load_snapshot(paths.snapshot)["pairs"], pa.array(names), slowdown))
     return results
+
+
+def _exceeds(limit: int, histogram: Histogram, since: int, _until: int, later: int, _max_rows: int) -> bool:
+    return histogram.count(since, later) > limit
 
 
 def _score(pairs: pa.Table, names: pa.Array, slowdown: Floats) -> list[float]:

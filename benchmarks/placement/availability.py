@@ -1,8 +1,9 @@
 """Count the services that a real kube-scheduler puts on one node or in one zone, with and without the webhook.
 
 Each random cluster has 2 to 9 fake nodes in 1 to 3 zones, with unequal requests and loads. Its services have 2 to 10
-replicas and different owners. Some slow each other, and some are exempt from advice. Two replicas of the webhook
-take turns, and see only the pods that are bound. The benchmark starts its own control plane.
+replicas and different owners. Some slow each other, some are exempt from advice, and some are new functions.
+Two replicas of the webhook take turns, and see only the pods that are bound. The benchmark starts its own control
+plane. It also counts the new pods that land on a culprit's node.
 """
 
 import json
@@ -22,14 +23,17 @@ from colocation_advisor.server.state.snapshot_loader import StateLoader
 from colocation_advisor.server.webhook.admission_review import decode_review
 from colocation_advisor.server.webhook.advisor import Advisor
 from colocation_advisor.server.webhook.decider import Decider
+from featurestore.records.subjects import PLATFORM_LABELS
 from pipeline.objects import pod_from_mapping
+from pipeline.objects.workloads import KNATIVE_SERVICE_LABEL
 from rules.affinity.node_terms import HOSTNAME
 from rules.affinity.replica_spreading import ZONE
+from rules.framework.function_identity import OPENWHISK_POD_LABEL
 from rules.view.policy_settings import Policy
-from rules.view.view import View
-from tests.support import scenarios
-from tests.support.service import encode_json, review
-from tests.support.waiting import wait_until
+from rules.view.view import View, load_view
+from testbed.fakes import scenarios
+from testbed.fakes.admission_reviews import encode_json, review
+from testbed.programs.waiting import wait_until
 
 #: Never develop with these seeds.
 _SEEDS: Final = range(14_301, 14_341)
@@ -37,6 +41,10 @@ _SERVICES: Final = 6
 _CORES: Final = 16
 _OWNERS: Final = ("ReplicaSet", "ReplicaSet", "Broker")
 _HASH: Final = "5d9c7b"
+_CULPRIT: Final = f"{NAMESPACE}/service/transcode"
+_NEW_FUNCTIONS: Final = 20
+#: The label that marks a function's pod on each platform. OpenWhisk's pods have no owner.
+_PLATFORMS: Final = {"OpenWhisk": OPENWHISK_POD_LABEL, "Knative": KNATIVE_SERVICE_LABEL, "OpenFaaS": "faas_function"}
 
 Json = dict[str, Any]
 
@@ -50,6 +58,8 @@ class _Service(NamedTuple):
     is_exempt: bool
     request: float
     cores: float
+    #: The label by which a platform marks it as a function, which then has no history.
+    function_label: str = ""
 
     @property
     def workload(self) -> str:
@@ -57,7 +67,8 @@ class _Service(NamedTuple):
 
     @property
     def labels(self) -> dict[str, str]:
-        return {"app": self.name} | ({"pod-template-hash": _HASH} if self.owner == "ReplicaSet" else {})
+        labels = {"app": self.name} | ({self.function_label: self.name} if self.function_label else {})
+        return labels | ({"pod-template-hash": _HASH} if self.owner == "ReplicaSet" else {})
 
     @property
     def owner_name(self) -> str:
@@ -77,6 +88,7 @@ def run(scale: float) -> list[Figure]:
             advised += with_advice
             services += _SERVICES
         beside = _scale_victim(Cluster(kubeconfig))
+        of_functions = {name: _start_functions(Cluster(kubeconfig), label) for name, label in _PLATFORMS.items()}
     excess = (advised - plain) / services
     return [
         Figure(
@@ -95,6 +107,18 @@ def run(scale: float) -> list[Figure]:
             goal="<= 20",
             met=beside[1] <= 20,
             note="baseline: without advice",
+        ),
+        *(
+            Figure(
+                f"of {_NEW_FUNCTIONS} new sensitive {name} functions on 12 nodes, those on the four with a culprit",
+                with_advice,
+                "pods",
+                without,
+                goal="at most half",
+                met=with_advice <= without / 2,
+                note="baseline: without advice",
+            )
+            for name, (without, with_advice) in of_functions.items()
         ),
     ]
 
@@ -122,11 +146,16 @@ def _deploy_both(cluster: Cluster, seed: int) -> Iterator[tuple[dict[str, str], 
         )
         for number in range(_SERVICES)
     ]
+    for number, label in zip((2, 5), PLATFORM_LABELS, strict=True):
+        if services[number].owner == "ReplicaSet":
+            services[number] = services[number]._replace(function_label=label)
     pairs = [rng.choice(_SERVICES, 2, replace=False) for _ in range(rng.integers(4))]
+    pairs = [pair for pair in pairs if not any(services[number].function_label for number in pair)]
     slowdowns = {(services[a].workload, services[b].workload): rng.uniform(0.2, 2.0) for a, b in pairs}
     world = _World(cluster, zones, requested.tolist(), (_CORES * rng.uniform(0, 0.9, len(zones))).tolist(), services)
     world.scenario.slowdowns |= slowdowns
     for is_advised in (False, True):
+        world.place_culprits(list(zones)[::3])
         yield zones, [world.deploy(service, is_advised=is_advised) for service in services]
         cluster.delete_round("replica")
 
@@ -140,9 +169,32 @@ def _scale_victim(cluster: Cluster) -> list[int]:
     world.scenario.slowdowns[victim.workload, culprit.workload] = 0.8
     counts = []
     for is_advised in (False, True):
-        taken = world.deploy(culprit, is_advised=is_advised)
-        counts.append(sum(node in taken for node in world.deploy(victim, is_advised=is_advised)))
+        culprit_nodes = world.deploy(culprit, is_advised=is_advised)
+        counts.append(sum(node in culprit_nodes for node in world.deploy(victim, is_advised=is_advised)))
         cluster.delete_round("replica")
+    cluster.clean()
+    return counts
+
+
+def _start_functions(cluster: Cluster, label: str) -> list[int]:
+    """Return the first pods of one platform's functions that land on a culprit's node, without and with advice."""
+    zones = {f"n{number}": f"zone-{number // 4}" for number in range(12)}
+    owner = "" if label == OPENWHISK_POD_LABEL else "ReplicaSet"
+    functions = [
+        _Service(f"preview{number}", owner, 1, bool(owner), False, False, 0.1, 0.1, label)
+        for number in range(_NEW_FUNCTIONS)
+    ]
+    # With the culprit's request, all nodes look the same to the scheduler.
+    culprit_nodes = list(zones)[::3]
+    requested = [0.9 if name in culprit_nodes else 1.0 for name in zones]
+    world = _World(cluster, zones, requested, [2.0] * len(zones), functions, has_openwhisk=not owner)
+    counts = []
+    for is_advised in (False, True):
+        world.place_culprits(culprit_nodes)
+        nodes = [node for function in functions for node in world.deploy(function, is_advised=is_advised)]
+        counts.append(sum(node in culprit_nodes for node in nodes))
+        cluster.delete_round("replica")
+    cluster.clean()
     return counts
 
 
@@ -156,6 +208,8 @@ class _World:
         requested: list[float],
         used: list[float],
         services: list[_Service],
+        *,
+        has_openwhisk: bool = False,
     ) -> None:
         self._cluster = cluster
         cluster.create_nodes({name: {HOSTNAME: name, ZONE: zone} for name, zone in zones.items()}, cpu=str(_CORES))
@@ -164,6 +218,9 @@ class _World:
         for service in services:
             self._create_owner(service)
         at = scenarios.NOW - timedelta(minutes=1)
+        new = [f"{NAMESPACE}/{each.name}" for each in services if each.function_label]
+        with_history = [service for service in services if not service.function_label]
+        self._policy = Policy(mode="prefer", function_namespaces=(NAMESPACE,) if has_openwhisk else ())
         self.scenario = scenarios.Scenario(
             [
                 scenarios.node(name, {ZONE: zone}, cpu=_CORES, memory=128 * scenarios.GIB)
@@ -171,12 +228,20 @@ class _World:
             ],
             services={(NAMESPACE, each.name): {"app": each.name} for each in services if each.has_service},
             selectors={
-                each.workload: {"matchLabels": {"app": each.name}} if each.owner == "ReplicaSet" else None
-                for each in services
+                service.workload: {"matchLabels": {"app": service.name}} if service.owner == "ReplicaSet" else None
+                for service in with_history
             },
+            summaries={name: {"interference_class": "sensitive", "class_source": "imported"} for name in new}
+            | {_CULPRIT: {"interference_class": "noisy", "class_source": "measured", "slowdown_caused": 0.3}},
             tables={
+                "subjects": [{"function": f"{NAMESPACE}/transcode", "workload": _CULPRIT, "is_current": True}],
+                "functions": [
+                    {"function": name, "node_type": "", "activations": 1000 * (name == _CULPRIT)}
+                    for name in (*new, _CULPRIT)
+                ],
                 "workload_cpu": [
-                    {"workload": each.workload, "cpu_cores": each.cores, "windows": 288} for each in services
+                    {"workload": service.workload, "cpu_cores": service.cores, "windows": 288}
+                    for service in with_history
                 ],
                 "node_cpu": [
                     {"node": name, "workload": "", "pods": 0, "cpu_cores": cores, "measured_at": at}
@@ -197,6 +262,13 @@ class _World:
             body = {"metadata": {"name": service.owner_name}, "spec": spec}
             self._cluster.create(f"/apis/apps/v1/namespaces/{NAMESPACE}/replicasets", body)
 
+    def place_culprits(self, nodes: list[str]) -> None:
+        """Run one pod of a noisy Knative function on each of the nodes."""
+        labels = {KNATIVE_SERVICE_LABEL: "transcode", "app": "transcode", ROUND_LABEL: "replica"}
+        for node in nodes:
+            metadata = {"name": f"transcode-{node}", "labels": labels}
+            self._cluster.create(PODS, {"metadata": metadata, "spec": _describe_spec(0.1) | {"nodeName": node}})
+
     def deploy(self, service: _Service, *, is_advised: bool) -> list[str]:
         """Create the replicas at once or one by one, and return their nodes."""
         size = service.replicas if service.is_burst else 1
@@ -209,8 +281,17 @@ class _World:
 
     def _admit(self, pods: list[Json]) -> list[Json]:
         self.scenario.pods = list(map(pod_from_mapping, self._cluster.call("GET", PODS)["items"]))
-        state = SimpleNamespace(current=SimpleNamespace(view=self.scenario.view()), cluster="c1")
-        advisor = Advisor(cast(StateLoader[View], state), Policy(mode="prefer"), deadline=math.inf)
+        view = load_view(
+            self.scenario.snapshot(),
+            "c1",
+            scenarios.NOW,
+            nodes=self.scenario.nodes,
+            pods=self.scenario.pods,
+            services=self.scenario.services,
+            function_namespaces=self._policy.function_namespaces,
+        )
+        state = SimpleNamespace(current=SimpleNamespace(view=view), cluster="c1")
+        advisor = Advisor(cast(StateLoader[View], state), self._policy, deadline=math.inf)
         deciders = [Decider(advisor, AssumedPods()) for _ in range(2)]
         admitted = []
         for number, pod in enumerate(pods):
@@ -234,4 +315,6 @@ def _describe_pod(service: _Service, number: int) -> Json:
         service.labels | {ROUND_LABEL: "replica"} | ({"colocation.internal/ignore": ""} if service.is_exempt else {})
     )
     metadata = {"name": f"{service.owner_name}-{number}", "labels": labels, "ownerReferences": [owner]}
+    if not service.owner:
+        metadata = {"name": f"wskowdev-invoker-00-{number}-{NAMESPACE}-{service.name}", "labels": labels}
     return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": _describe_spec(service.request)}

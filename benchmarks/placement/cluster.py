@@ -13,7 +13,7 @@ from kubernetes.client import ApiClient
 
 from benchmarks.reporting import MissingRequirement
 from pipeline.clients.kubeconfig import load_configuration
-from tests.support.control_plane import PROGRAMS, start_control_plane
+from testbed.programs.control_plane import PROGRAMS, start_control_plane
 
 NAMESPACE = "default"
 PODS = f"/api/v1/namespaces/{NAMESPACE}/pods"

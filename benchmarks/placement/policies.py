@@ -7,6 +7,7 @@ least-loaded policy. Latency is measured as a multiple of the duration without i
 """
 
 import tempfile
+from collections.abc import Collection
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -17,10 +18,10 @@ import pyarrow.parquet as pq
 
 from benchmarks.placement.replay.run import Outcome, replay_history
 from benchmarks.reporting import Figure
-from benchmarks.simulation import cluster
 from jobs import config
 from jobs.history import importing
 from pipeline.records import Period
+from testbed.simulation import cluster
 
 #: Seeds of the reported scenarios. Never develop with them.
 SEEDS = tuple(range(13_401, 13_411))
@@ -32,9 +33,13 @@ _GOAL = 0.85
 _CLUSTER = "simulated"
 
 
-def simulate_policies(seed: int, setting: cluster.ScenarioConfig = SETTING) -> dict[str, Outcome]:
-    """Return the outcome of each policy in the scenario with this seed."""
+def simulate_policies(
+    seed: int, setting: cluster.ScenarioConfig = SETTING, *, names: Collection[str] = (), equal_nodes: bool = False
+) -> dict[str, Outcome]:
+    """Return the outcome of the named policies, or of all, in the scenario with this seed."""
     scenario = cluster.draw_scenario(seed, setting)
+    if equal_nodes:
+        scenario = replace(scenario, speed=np.ones_like(scenario.speed))
     parts, elapsed = [], 0.0
     for episode in range(2 * EPISODES):
         if episode == EPISODES:
@@ -53,7 +58,7 @@ def simulate_policies(seed: int, setting: cluster.ScenarioConfig = SETTING) -> d
         )
         middle = _START + timedelta(seconds=split)
         training, replayed = Period(_START, middle), Period(middle, now)
-        return replay_history(settings, _CLUSTER, training, replayed, _true_slowdowns(scenario), seed)
+        return replay_history(settings, _CLUSTER, training, replayed, _true_slowdowns(scenario), seed, names)
 
 
 def _simulate_episode(scenario: cluster.Scenario, number: int) -> cluster.Records:
@@ -138,9 +143,14 @@ def run(scale: float = 1.0) -> list[Figure]:
 
 
 def _summarize_gain(results: list[dict[str, Outcome]], policy: str) -> Figure:
-    shares = [_gain(outcomes, policy) / (outcomes["least-loaded"].mean - 1.0) for outcomes in results]
+    shares = [share_won_back(outcomes, policy) for outcomes in results]
     name = f"{policy}: share of the lost time won back, mean"
     return Figure(name, float(np.mean(shares)), "", note=f"worst {min(shares):.2f}")
+
+
+def share_won_back(outcomes: dict[str, Outcome], policy: str) -> float:
+    """Return the share of the least-loaded policy's lost time that another one wins back."""
+    return _gain(outcomes, policy) / (outcomes["least-loaded"].mean - 1.0)
 
 
 def _gain(outcomes: dict[str, Outcome], policy: str) -> float:

@@ -23,10 +23,10 @@ from typing import Any
 
 from benchmarks.reporting import Figure
 from pipeline.clients.kubernetes import KubernetesClient
-from tests.support.fake_pes import Behaviour, Faults, Simulator
-from tests.support.kube_api import KubeApi, serving
-from tests.support.region_jobs import JobFixture, StatusRecorder, free_ports, free_udp_port, wait_for
-from tests.support.region_operators import ForkedOperator, simulated_pes
+from testbed.fakes.fake_pes import Behaviour, Faults, Simulator
+from testbed.fakes.kube_api import KubeApi, serving
+from testbed.fakes.region_jobs import JobFixture, StatusRecorder, free_ports, free_udp_port, wait_for
+from testbed.fakes.region_operators import ForkedOperator, simulated_pes
 
 DRAINS, KILLS = 10_000, 200
 

@@ -27,7 +27,7 @@ from colocation_advisor.scanner.connection import read_cluster
 from colocation_advisor.scanner.options import ScanSettings
 from featurestore.records.findings import Findings
 from remedies.model.cluster import Cluster
-from remedies.options import batch_pool
+from remedies.options.placement import batch_pool
 from remedies.plan import build_state
 from tools.service_recorder import pods
 from tools.service_recorder.kubectl import kubectl, list_objects

@@ -27,7 +27,7 @@ import msgspec
 from benchmarks.placement.cluster import require_disposable_cluster
 from benchmarks.remedies import incident_pod, state_metrics
 from benchmarks.reporting import Figure
-from colocation_advisor.report.terminal import render_summary
+from colocation_advisor.report.render.terminal import render_summary
 from featurestore.records.findings import Findings
 from jobs.history.window_collection import SCRAPE_DELAY
 from tools.service_recorder import pods

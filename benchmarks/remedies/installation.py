@@ -10,9 +10,9 @@ from contextlib import contextmanager
 import httpx
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.support import ports
-from tests.support.processes import terminating
-from tests.support.renderers import DEPLOY
+from testbed.programs import ports
+from testbed.programs.processes import terminating
+from testbed.programs.renderers import DEPLOY
 from tools.service_recorder.kubectl import kubectl
 from tools.service_recorder.pods import HOSTNAME, Json
 

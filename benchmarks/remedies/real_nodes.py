@@ -45,8 +45,8 @@ import pandas as pd
 from benchmarks.placement.cluster import require_disposable_cluster
 from benchmarks.remedies import client
 from benchmarks.reporting import Figure
-from colocation_advisor.report.terminal import render_summary
-from featurestore.records.finding_parts import Action
+from colocation_advisor.report.render.terminal import render_summary
+from featurestore.records.actions import Action
 from featurestore.records.findings import Findings
 from featurestore.records.proofs import FixVerdict
 from jobs.history.window_collection import SCRAPE_DELAY

@@ -55,7 +55,14 @@ class Client:
     def post(self, path: bytes, body: bytes) -> bytes:
         """Post a JSON body and return the body of the response."""
         head = b"POST %b HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n"
-        self._socket.sendall(head % (path, len(body)) + body)
+        return self._exchange(head % (path, len(body)) + body)
+
+    def get(self, path: bytes) -> bytes:
+        """Return the body of the response to a GET request."""
+        return self._exchange(b"GET %b HTTP/1.1\r\nHost: x\r\n\r\n" % path)
+
+    def _exchange(self, request: bytes) -> bytes:
+        self._socket.sendall(request)
         data = b""
         while b"\r\n\r\n" not in data:
             data += self._receive()

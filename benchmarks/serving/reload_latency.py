@@ -26,13 +26,13 @@ from benchmarks.reporting import Figure
 from benchmarks.serving.client import Client, Workload, unpatched_figure
 from benchmarks.serving.scenario import ClusterSize, function_name, review_templates, write_config, write_snapshot
 from benchmarks.training.activations import END, simulate_activations
-from featurestore.store.database import Store
-from featurestore.store.ingest import ingest
+from featurestore.store.engine.database import Store
+from featurestore.store.writes.ingest import ingest
 from jobs.scheduler import processes
 from pipeline.collectors import nodes as node_collector
 from pipeline.collectors import placements, workflows
 from pipeline.records import Batch
-from tests.support import kube_objects, kube_server
+from testbed.fakes import kube_objects, kube_server
 
 MAX_LATENCY_MS = 250
 #: Snapshots published while responses are timed.

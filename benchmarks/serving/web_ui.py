@@ -22,9 +22,9 @@ from benchmarks.serving.webhook import start_server
 from colocation_advisor.server.auth import NAMESPACE_PAGES
 from diagnosis.problems.published import encode_plan, rank_model
 from featurestore.snapshot import Snapshot
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.registry.snapshot_file import write_snapshot
-from tests.support import kube_server
+from testbed.fakes import kube_server
 
 MAX_PAGE_KB = 1000
 MAX_WEBHOOK_MS = 250

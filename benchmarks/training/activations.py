@@ -5,17 +5,17 @@ from datetime import UTC, datetime
 import numpy as np
 import pyarrow as pa
 
-from benchmarks.simulation import cluster
 from featurestore.microseconds import to_micros
 from featurestore.numeric.linalg import single_threaded_blas
-from featurestore.store.database import Store
-from featurestore.store.training_data import read_period
+from featurestore.store.engine.database import Store
+from featurestore.store.reads.training_data import read_period
 from interference.training.engines.base import TrainingData, TrainingOptions, TrainingResult
 from interference.training.engines.slice_fit import fit_slice
 from interference.training.engines.slice_pooling import build_model
 from interference.training.function_training import read_declarations
 from pipeline.records import Period
 from pipeline.schemas import TABLES
+from testbed.simulation import cluster
 
 #: The end of the simulated history.
 END = datetime(2024, 6, 3, 12, tzinfo=UTC)

@@ -1,29 +1,18 @@
-"""One full fit of ten million activations, from the store to the published snapshot.
+"""Create a store with a simulated history of up to ten million activations, and time its full fit."""
 
-The simulated history has 1,000 functions on 100 nodes over ten days. Each round trains in a new process, so the peak
-memory is that of training and its worker processes. The baseline is a stable sort of as many start and end times on
-one core, which makes results from different machines comparable.
-"""
-
-import os
-import shutil
-import tempfile
 import time
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
-import numpy as np
-
-from benchmarks.processes import run_in_subprocess, run_with_peak_memory, total_cpu_seconds
-from benchmarks.reporting import ROUNDS, Figure, summarize
-from benchmarks.simulation import histories
-from featurestore.store.database import Store
-from featurestore.store.ingest import ingest
+from benchmarks.processes import total_cpu_seconds
+from featurestore.store.engine.database import Store
+from featurestore.store.writes.ingest import ingest
 from jobs.config import Settings, StoreSettings
 from jobs.history import learn
-from pipeline.heap import limit_heap_growth
+from pipeline.process.heap import limit_heap_growth
 from pipeline.records import Batch
+from testbed.simulation import histories
 
 ACTIVATIONS, DAYS = 10_000_000, 10
 END = datetime(2024, 6, 3, 12, tzinfo=UTC)
@@ -36,43 +25,6 @@ class TrainingCost(NamedTuple):
 
     seconds: float
     cpu_seconds: float
-
-
-def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
-    """Measure a full fit of ``10,000,000 * scale`` activations. Each round starts from a copy of the same store."""
-    activations, functions, nodes = history_size(scale)
-    costs, peaks = [], []
-    with tempfile.TemporaryDirectory(prefix="learning-at-once-") as name:
-        warm_up, original, copy = (Path(name, part) for part in ("warm-up", "original", "copy"))
-        create_store(warm_up, *WARM_UP_SIZE)
-        run_in_subprocess(train_locally, warm_up)
-        count = create_store(original, activations, functions, nodes)
-        sort_seconds = [_time_sort(count)]
-        for _ in range(rounds):
-            shutil.copytree(original, copy)
-            os.sync()  # Otherwise the first transaction would wait until the copy is flushed.
-            cost, peak = run_with_peak_memory(train_locally, copy)
-            costs.append(cost)
-            peaks.append(peak)
-            shutil.rmtree(copy)
-            sort_seconds.append(_time_sort(count))
-    seconds, cpu_seconds = zip(*costs, strict=True)
-    duration, baseline = summarize(seconds), summarize(sort_seconds).median
-    ratio, cpu = duration.median / baseline, summarize(cpu_seconds).median
-    return [
-        Figure(
-            f"full fit of {count:,} activations of {functions:,} functions",
-            duration.median,
-            "s",
-            baseline,
-            ratio,
-            duration.spread,
-            note=f"store to snapshot; rounds: {rounds}, {min(seconds):.1f} to {max(seconds):.1f} s; "
-            "baseline: the CPU time of a stable sort of the start and end times",
-        ),
-        Figure("CPU time", cpu, "s", baseline, cpu / baseline),
-        Figure("peak memory", max(peaks), "MiB"),
-    ]
 
 
 def history_size(scale: float) -> tuple[int, int, int]:
@@ -104,10 +56,3 @@ def train_locally(directory: Path) -> TrainingCost:
     wall_start, cpu_start = time.perf_counter(), total_cpu_seconds()
     learn.run_training(build_settings(directory), "bench", now=lambda: END, full=True)
     return TrainingCost(time.perf_counter() - wall_start, total_cpu_seconds() - cpu_start)
-
-
-def _time_sort(activations: int) -> float:
-    times = np.random.default_rng(1).integers(0, 1 << 40, 2 * activations)
-    started = time.process_time()
-    np.argsort(times, kind="stable")
-    return time.process_time() - started

@@ -25,13 +25,13 @@ from benchmarks.collection.scan import compare_times, import_history
 from benchmarks.processes import run_in_subprocess, run_with_peak_memory
 from benchmarks.reporting import Figure, require_programs
 from benchmarks.training.spark import MASTER, configure_spark
-from tests.support.incident_nodes import START
-from tests.support.prometheus import start_victoria_metrics
+from testbed.programs.prometheus import start_victoria_metrics
+from testbed.sketches.incident_nodes import START
 
 #: The function of each stage, under the name by which its caller finds it.
 _COLLECTION_STAGES = {
     "windows": "pipeline.collectors.windows.collector._collect_part",
-    "store": "featurestore.store.ingest.ingest",
+    "store": "featurestore.store.writes.ingest.ingest",
     "incidents": "jobs.history.incident_search.IncidentSearch.run",
     "findings and plan": "jobs.history.findings_update.update_findings",
 }

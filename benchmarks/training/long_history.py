@@ -12,10 +12,10 @@ import pyarrow.parquet as pq
 
 from benchmarks.processes import peak_memory_mib, run_with_peak_memory, total_cpu_seconds
 from benchmarks.reporting import Figure
-from benchmarks.simulation import histories
 from jobs.config import LearnSettings, Settings, StoreSettings
 from jobs.history import importing, learn
-from pipeline.heap import limit_heap_growth
+from pipeline.process.heap import limit_heap_growth
+from testbed.simulation import histories
 
 ACTIVATIONS_PER_DAY = 1_000_000
 #: History lengths in days.

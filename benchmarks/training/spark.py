@@ -1,7 +1,7 @@
 """A full fit on two Spark workers, compared with the same fit by the local engine.
 
 Spark runs in ``local-cluster`` mode: a master and two single-core workers, each with its own JVM and Python
-processes. The history is like that of ``learning_at_once``, over twelve days. Each round trains in a new process,
+processes. The history has 1,000 functions on 100 nodes, over twelve days. Each round trains in a new process,
 on a small history first, so that the driver's start-up is excluded. That of the workers is included.
 
 Set ``COLOCATION_SPARK_STORES`` to a directory to reuse the generated histories in later runs.
@@ -31,11 +31,11 @@ from benchmarks.training.full_fit import (
     train_locally,
 )
 from benchmarks.training.long_history import compare_memory
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.registry import models
 from interference.training.spark.driver import SparkEngine
 from jobs.history import learn
-from pipeline.heap import limit_heap_growth
+from pipeline.process.heap import limit_heap_growth
 
 MASTER = "local-cluster[2,1,4096]"
 #: The JVMs live for minutes and only pass bytes on, so their optimising compiler costs more than it saves.

@@ -14,14 +14,14 @@ import duckdb
 import numpy as np
 from duckdb import DuckDBPyConnection
 
-from benchmarks.trial.crowded_cluster import START, Crowd, Run, simulate, write_run
 from featurestore.array_types import Floats, Ints
 from featurestore.records.trials import Trial, TrialResult
-from featurestore.store.migrations import migrate
+from featurestore.store.engine.migrations import migrate
 from interference.trial.design import choose_design
 from interference.trial.displacement import measure_displacement
 from interference.trial.scores import LatencySeries, list_reference_lags, score_period, score_pods
 from interference.trial.verdict import Samples, TrialMeasurements, build_result
+from testbed.simulation.crowded_cluster import START, Crowd, Run, simulate, write_run
 
 _HOLDOUT: Final = Trial(id="t", cluster="c", namespace="ns", started=START)
 #: Each reading is this many times as late as the one before.

@@ -21,7 +21,7 @@ from benchmarks.trial.simulator import (
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.arrow_conversion import TIME
 from featurestore.records.trials import ENROLMENT_LABEL, Trial, TrialResult
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.trial.analysis import analyze_trial
 from interference.trial.confidence_sequence import PERIOD_TUNING, POD_TUNING, ArmDifference, compare_arms
 from interference.trial.event_excess import compute_log_evidence

@@ -14,12 +14,12 @@ from typing import Final
 import numpy as np
 
 from benchmarks.reporting import Figure
-from benchmarks.trial.crowded_cluster import compute_true_gain
 from benchmarks.trial.default_trials import CROWDS, run_default_trials
 from benchmarks.trial.readings import Readings, read_from_store, read_in_memory, write_cluster
 from benchmarks.trial.simulator import Scenario, simulate_cluster
 from featurestore.records.trials import TrialResult
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from testbed.simulation.crowded_cluster import compute_true_gain
 
 #: Lower seeds were used for tuning.
 _FIRST_SEED: Final = 100_000

@@ -84,7 +84,7 @@ def read_snapshot(settings: Settings) -> Snapshot:
         with suppress(OutdatedSnapshot, CorruptFileError):
             return load_snapshot(settings.store.snapshot)
 
-        from featurestore.store.database import Store
+        from featurestore.store.engine.database import Store
         from interference.registry.snapshot_builder import load_or_upgrade_snapshot, publish_snapshot
 
         store = Store(settings.store.path, settings.store.deadline)

@@ -105,13 +105,16 @@ def write_result(
 
 
 def _write_patches(findings: Findings, directory: Path) -> tuple[list[str], str]:
-    """Return what to report, and why the proposals could not be written, or "". Their place was not checked."""
+    """Return what to report, and why some patches could not be written, or "". The scan's result is not lost."""
     from colocation_advisor.scanner.output_files import locate_proposals, write_patches, write_proposals
 
     def count(files: list[Path]) -> str:
         return "1 patch" if len(files) == 1 else f"{len(files):,} patches"
 
-    written = write_patches(findings, directory)
+    try:
+        written = write_patches(findings, directory)
+    except BadInput as error:
+        return [], f"patches are missing: {error}"
     messages = [*written.notes, f"Wrote {count(written.files)} to {directory}."]
     for_owners = locate_proposals(directory)
     try:
@@ -124,8 +127,8 @@ def _write_patches(findings: Findings, directory: Path) -> tuple[list[str], str]
 
 
 def _render(findings: Findings, output: FindingsFormat, limit: int | None, verbose: bool) -> str:
-    from colocation_advisor.report.markdown import render_markdown
-    from colocation_advisor.report.terminal import DEFAULT_LIMIT, render_details, render_summary
+    from colocation_advisor.report.render.markdown import render_markdown
+    from colocation_advisor.report.render.terminal import DEFAULT_LIMIT, render_details, render_summary
     from colocation_advisor.scanner.output_files import CSV_COLUMNS, list_csv_rows
 
     match output:

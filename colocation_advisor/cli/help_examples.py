@@ -35,6 +35,7 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
     "doctor": ("doctor", "doctor -o json"),
     "recommend": (
         "recommend -f pod.yaml",
+        "recommend guest/resize -o json",
         "recommend -f manifests --context prod --fail-on risky -o markdown",
         "recommend -f deployment.yaml --mode require -o patch",
         "recommend -f deployment.yaml -o kustomize",

@@ -15,15 +15,10 @@ from typer.core import TyperCommand, TyperGroup
 from colocation_advisor.cli.common import EXIT_BAD_INPUT, EXIT_OK, EXIT_PARTIAL, warn
 from colocation_advisor.cli.help_examples import add_examples, walk_commands
 from colocation_advisor.cli.help_layout import PanelCommand
-from pipeline.cpu_limit import limit_thread_pools
 from pipeline.errors import BadInput, ColocationError, TemporaryError
-from pipeline.heap import collect_garbage_rarely
-from pipeline.optional_imports import hide_module
-
-#: Click's UsageError. It is looked up by name because newer versions of Typer bundle their own copy of Click.
-_USAGE_ERRORS: tuple[type[BaseException], ...] = tuple(
-    base for base in typer.BadParameter.__mro__ if base.__name__ == "UsageError"
-)
+from pipeline.process.cpu_limit import limit_thread_pools
+from pipeline.process.heap import collect_garbage_rarely
+from pipeline.process.optional_imports import hide_module
 
 _PROGRAM = "colocate"
 _HELP_OPTIONS = ["-h", "--help"]
@@ -78,7 +73,7 @@ def create_app(command: str = "") -> typer.Typer:
     app.callback()(root)
     selected = [module for module, commands in _COMMANDS_BY_MODULE.items() if command in commands]
     for module in selected or _COMMANDS_BY_MODULE:
-        importlib.import_module(f"colocation_advisor.cli.{module}").register(app)
+        importlib.import_module(f"colocation_advisor.cli.commands.{module}").register(app)
     _set_help_layout(app)
     return app
 
@@ -168,8 +163,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         sys.stdout.flush()
     except typer.Exit as stop:
         return stop.exit_code
-    except _USAGE_ERRORS as error:
-        message: str = error.format_message()  # type: ignore[attr-defined]
+    except typer.TyperException as error:
+        message = error.format_message()
         if type(error).__name__ == "NoArgsIsHelpError":  # The message is the help of a command group.
             print(message, file=sys.stderr)
         else:

@@ -13,7 +13,7 @@ from colocation_advisor.demo.service_scan import ServiceRecording, load_service_
 
 DIRECTORY: Final = Path(__file__).parent / "fix_recording"
 BURSTS_NOTE: Final = (
-    "The latency before the fix differs from part 1, which had only one of the bursts of batch/archiver."
+    "The two scans differ in the latency before the fix, because the first saw only one burst of batch/archiver."
 )
 #: The recorder left this much quiet time before each burst.
 _PAUSE_S: Final = 35

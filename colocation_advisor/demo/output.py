@@ -5,13 +5,14 @@ import re
 import shlex
 import shutil
 import sys
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
-from itertools import groupby
+from itertools import groupby, islice
 from pathlib import Path
 
 from colocation_advisor.demo import example_inputs, served_cluster
+from colocation_advisor.demo.first_day import RareFunction
 from colocation_advisor.demo.fix_story import BURSTS_NOTE, FixStory
 from colocation_advisor.demo.recording import Recording
 from colocation_advisor.demo.replay_environment import CLUSTER
@@ -28,19 +29,21 @@ from colocation_advisor.report.outline import outline_breakdown
 from colocation_advisor.report.problems import describe_result, outline_problems
 from colocation_advisor.report.recommendation import format_recommendation
 from colocation_advisor.report.release import outline_release
+from colocation_advisor.report.render.terminal import render_outline, render_summary
 from colocation_advisor.report.tables import read_function_profiles
-from colocation_advisor.report.terminal import render_outline, render_summary
 from colocation_advisor.report.wording import build_shortener
 from diagnosis.findings.ranking import shorten_names
 from featurestore.records.findings import Findings
+from featurestore.records.interference_classes import spell_class
 from featurestore.records.risks import Outlook
 from featurestore.snapshot import Snapshot
 from interference.profiles.function_profiles import RESOURCES
+from jobs.history.collect import CollectionResult
 from jobs.runtime.text_wrapping import wrap_text
-from pipeline.formats import join_names
+from pipeline.formats import capitalize, join_names
 
 #: Number of interfering pairs in the table, by default and with ``--verbose``.
-_PAIRS = 3
+_PAIRS = 2
 _VERBOSE_PAIRS = 10
 
 
@@ -49,75 +52,25 @@ def print_line(text: str = "") -> None:
     _write(wrap_text(text))
 
 
-def print_harm(findings: Findings, *, verbose: bool) -> None:
-    """Print what a scan found before the fixes."""
-    print_line("1. What is wrong? (recorded on two real nodes)")
+def print_introduction() -> None:
+    """Print the heading of the collection, before it begins."""
+    print_line("1. Collect into DuckDB (recorded: Kubernetes, Prometheus and OpenWhisk)")
+
+
+def print_collection(recording: Recording, collection: Sequence[CollectionResult], *, verbose: bool) -> None:
+    """Print what was collected, and the heading of the training that follows."""
+    rows = Counter[str]()
+    for result in collection:
+        rows[result.source] += result.rows
+    print_line(
+        f"  {rows['activations']:,} runs of {len(recording.manifest['functions'])} functions"
+        f" on {rows['nodes']} nodes, and {rows['windows']:,} samples of their pods' usage"
+    )
     if verbose:
-        _write(render_summary(findings))
-    else:
-        _print_problems("The scanned history has", findings)
-        print_line("An arrow leads from the usual latency to the mean while it was slow. Part 11 tests the fixes.")
-
-
-def print_release(outlooks: Sequence[Outlook]) -> None:
-    """Print the verdict on the example release, and its reasons."""
-    lines = [outline_release(outlooks, []).headline, *(outlook.reason for outlook in outlooks)]
-    _print_part(
-        "2. Is this release safe? (generated input, for the cluster of part 1)", map(build_shortener(lines), lines)
-    )
-
-
-def print_slow_service(findings: Findings) -> None:
-    """Print why a service was slow, and where the time of its requests went."""
-    assert findings.breakdown is not None
-    section = outline_breakdown(findings.breakdown, shorten_names(findings))
-    tables: list[Block] = [block for block in section.blocks if isinstance(block, Table)]
-    print_line()
-    print_line("10. Why was my service slow? (recorded)")
-    _write(render_outline(Outline(findings.breakdown.summary, [Section("", tables)])).rstrip())
-    print_line("The last row is the time that calls spent on the network or in the queue of shop/api.")
-
-
-def print_fixes(story: FixStory, findings: Findings, html: Path | None) -> None:
-    """Print the applied commands, what a scan found after them, and what was measured without the advisor."""
-    print_line()
-    print_line("11. Did the fixes of part 1 work? (recorded)")
-    print_line("We applied these commands from the plan. Then both culprits became busy again.")
-    for command in story.commands:
-        _write("  " + re.sub(r'--context "[^"]*"', "...", command))
-    print_line()
-    _print_problems("The history of a second scan has", findings)
-    print_line(BURSTS_NOTE)
-    remaining = story.measure_remaining_slowdowns()
-    slowdowns = [f"{_percent(value)} for platform/{name}" for name, value in remaining.items()]
-    print_line(
-        f"After the fixes, our independent measurement showed {story.count_restarts('shop')} kills, and a slowdown of"
-        f" {' and '.join(slowdowns)}."
-    )
-    print_line("Add --html FILE for a report with plots." if html is None else f"Report with plots: {html}")
-
-
-def _print_problems(introduction: str, findings: Findings) -> None:
-    problems = outline_problems(findings, shorten_names(findings))
-    outline = Outline(f"{introduction} {describe_result(findings, problems)}", [Section("", problems)])
-    _write(render_outline(outline).rstrip())
-
-
-def print_introduction(recording: Recording) -> None:
-    """Say which recording of functions the demo is about to analyse."""
-    print_line()
-    print_line(
-        f"3. Which functions slow each other down? Some pairs (recorded: {len(recording.activations):,} runs of"
-        f" {len(recording.manifest['functions'])} OpenWhisk functions)"
-    )
-
-
-def print_details(result: DemoResult) -> None:
-    """Print the origin of the recording, the collected data and the function profiles."""
-    print_line()
-    print_line(result.recording.manifest["how"])
-    _print_collection(result)
-    _print_profile_table(result)
+        print_line()
+        print_line(recording.manifest["how"])
+        _print_collection_table(collection)
+    _print_part("2. Learn who slows whom (to check the estimates, we also measured without the advisor)", ())
 
 
 def print_pairs(result: DemoResult, *, verbose: bool) -> None:
@@ -141,16 +94,39 @@ def print_pairs(result: DemoResult, *, verbose: bool) -> None:
         [_pair_row(pair, verbose) for pair in pairs],
         right_aligned=range(2, 6),
     )
-    _write("  To check the estimates, we also measured the slowdowns directly, without the advisor.")
     if verbose:
         print_line(_describe_detections(count_detections(result.pairs, threshold), threshold))
         consistent, compared = count_consistent(result.pairs)
         print_line(f"{consistent} of {compared} estimates agree with the measurement within the 90 % intervals.")
+        counts = result.snapshot.attribution.get(CLUSTER, {})
+        summary = ", ".join(f"{name} {count:,.0f}" for name, count in counts.items() if count)
+        print_line(f"Attribution of activations to pods and nodes: {summary or 'none'}")
+
+
+def print_classes(result: DemoResult, rare_functions: Sequence[RareFunction], *, verbose: bool) -> None:
+    """Print the functions by class, and the predicted class of the two rarest functions, or of all."""
+    by_class = defaultdict(list)
+    for row in result.snapshot["workload_summaries"].to_pylist():
+        if row["workload"] in result.recording.manifest["functions"]:
+            by_class[row["interference_class"]].append(row["workload"])
+    lines = [f"{spell_class(name)}: {join_names(functions, 3)}" for name, functions in sorted(by_class.items())]
+    lines.append("Rare functions of another recording (in brackets, the slowdowns that we measured afterwards):")
+    for profile, caused, suffered in rare_functions if verbose else rare_functions[:2]:
+        prediction = ", ".join(filter(None, (spell_class(profile["interference_class"]), profile["class_basis"])))
+        lines.append(f"{profile['workload']}: {prediction} (causes {_percent(caused)}, suffers {_percent(suffered)})")
+    _print_part("3. Classify: a noisy function slows its neighbours, and a sensitive one is slowed by them", lines)
+    if verbose:
+        _print_profile_table(result)
 
 
 def print_recommendation(result: DemoResult, *, verbose: bool) -> None:
-    """Print where the new pod should run and why. With `verbose`, print the patch and all reasons first."""
+    """Print the affinity that a new pod gets. With `verbose`, also print the whole patch and all reasons."""
     recommendation = result.recommendation
+    if recommendation.nodes:
+        summary = capitalize("; ".join(dict.fromkeys(_describe_terms(result))) or "it needs no affinity")
+    else:
+        summary = "No node meets its requirements."
+    _print_part(f"4. Place: the affinity that the webhook adds to a new pod of {recommendation.function}", [summary])
     if verbose:
         from jobs.runtime.json_conversion import to_jsonable
         from pipeline.yaml_output import dump_yaml
@@ -158,13 +134,6 @@ def print_recommendation(result: DemoResult, *, verbose: bool) -> None:
         patch = dump_yaml(to_jsonable(recommendation.patch), default_flow_style=None, width=96)
         _write(f"\nJSON patch for the new pod, shown as YAML:\n{patch}")
         _write(format_recommendation(recommendation))
-    print_line()
-    print_line(f"5. Affinity for a new pod of {recommendation.function} (recorded)")
-    if not recommendation.nodes:
-        _write("  No node meets its requirements.")
-        return
-    _write(f"  Best node:   {recommendation.nodes[0].name}")
-    _write(wrap_text("; ".join(dict.fromkeys(_describe_terms(result))), "  Patch:       "))
 
 
 def _describe_terms(result: DemoResult) -> Iterator[str]:
@@ -179,30 +148,18 @@ def _describe_terms(result: DemoResult) -> Iterator[str]:
             yield f"{verb} {', '.join(value for selector in selectors for value in selector['values'])}"
 
 
-def print_profiles(result: DemoResult) -> None:
-    """Print the functions by their interference class, each with the resource that it uses most."""
-    by_class = defaultdict(list)
-    for row in result.snapshot["workload_summaries"].to_pylist():
-        if row["workload"] in result.recording.manifest["functions"]:
-            by_class[row["interference_class"]].append(f"{row['workload']} ({row['dominant']})")
-    lines = [f"{name}: {join_names(functions, 3)}" for name, functions in sorted(by_class.items())]
-    _print_part("4. The class of each function, and the resource that it uses most (recorded)", lines)
-
-
-def print_examples(served: Snapshot | None = None) -> None:
-    """Run the planners for hardware, hosts, disks and regions on the example inputs, and print their results."""
-    _print_part(
-        "6. Hardware intents: the clusters that fit an application (generated input)", _describe_intents(served)
-    )
-    _print_part(
-        "7. Host constraints for the processing elements (PEs), or pods, of a stream job (generated input)",
-        _describe_hosts(),
-    )
-    _print_part("8. Disk affinity: a drive for each volume (generated input)", _describe_disks())
-    _print_part(
-        "9. Consistent region: pods that save their state together, fail and roll back (generated input)",
-        _describe_region(),
-    )
+def print_requirements(served: Snapshot | None = None, *, verbose: bool) -> None:
+    """Run the planners for hardware, hosts, disks and regions, and print the first result of each, or all."""
+    results = {
+        "Hardware intents": _describe_intents(served),
+        "Host constraints": _describe_hosts(),
+        "Disk affinity": _describe_disks(),
+        "Consistent region": _describe_region(),
+    }
+    _print_part("5. Meet declared requirements (generated input)", ())
+    for title, lines in results.items():
+        for line in lines if verbose else islice(lines, 1):
+            _write(wrap_text(line, f"  {title + ':':<19}"))
 
 
 def _describe_intents(served: Snapshot | None) -> Iterator[str]:
@@ -211,21 +168,21 @@ def _describe_intents(served: Snapshot | None) -> Iterator[str]:
         for cluster in scores:
             granted = [str(requirement) for _, requirement in placement.granted_requirements(cluster)[app]]
             extras = f"with its optional {', '.join(granted)}" if granted else "without its optional hardware"
-            yield f"The application {app} fits on the cluster {cluster}, {extras}"
+            yield f"{app} fits on the cluster {cluster}, {extras}"
 
 
 def _describe_hosts() -> Iterator[str]:
     plan = example_inputs.place_stream_job().plan
     assert plan is not None
     job = {str(pe): rules for pe, rules in plan.rules.items()}
-    for pe in job:
-        yield f"PE {pe}: {describe_pod_rules(pe, job)}"
+    for pe in sorted(job, key=lambda pe: -len(describe_pod_rules(pe, job))):  # The most constrained comes first.
+        yield f"a stream job's pod PE {pe}: {describe_pod_rules(pe, job)}"
 
 
 def _describe_disks() -> Iterator[str]:
     for replica in example_inputs.plan_disks():
         volumes = [f"{claim} on {drive}" for claim, drive in replica.plan.plan[replica.node].items()]
-        yield f"{replica.pod} on {replica.node}: {', '.join(volumes)}"
+        yield f"{replica.pod} on {replica.node} gets {', '.join(volumes)}"
 
 
 def _describe_region() -> Iterator[str]:
@@ -234,9 +191,64 @@ def _describe_region() -> Iterator[str]:
     yield " > ".join(state.value.lower() for state, _ in groupby(status.state for status in statuses))
     last = statuses[-1]
     yield (
-        f"Checkpoint {last.last_completed_seq_id} took {last.avg_drain_time_metric} ms,"
-        f" and rolling back to it took {last.avg_reset_time_metric} ms."
+        f"checkpoint {last.last_completed_seq_id} took {last.avg_drain_time_metric} ms,"
+        f" and rolling back to it took {last.avg_reset_time_metric} ms"
     )
+
+
+def print_harm(findings: Findings, *, verbose: bool) -> None:
+    """Print what a scan found before the fixes."""
+    _print_part("6. Scan a cluster: what is wrong? (recorded: services on two real nodes)", ())
+    if verbose:
+        _write(render_summary(findings))
+    else:
+        _print_problems("The scan finds", findings)
+
+
+def print_fixes(story: FixStory, findings: Findings, *, verbose: bool) -> None:
+    """Print what a scan found after the fixes, and what was measured without the advisor."""
+    _print_part("7. Did the fixes work? (recorded: we applied them, and both culprits became busy again)", ())
+    if verbose:
+        for command in story.commands:
+            _write("  " + re.sub(r'--context "[^"]*"', "...", command))
+        print_line()
+        _print_problems("A second scan finds", findings)
+        print_line(BURSTS_NOTE)
+    else:
+        problems = outline_problems(findings, shorten_names(findings))
+        _write(wrap_text(f"A second scan finds {describe_result(findings, problems)}", "  "))
+    remaining = story.measure_remaining_slowdowns()
+    slowdowns = [f"{_percent(value)} for platform/{name}" for name, value in remaining.items()]
+    measurement = (
+        f"Without the advisor, we then measured {story.count_restarts('shop')} kills, and a slowdown of"
+        f" {' and '.join(slowdowns)}."
+    )
+    _write(wrap_text(measurement, "  "))
+
+
+def print_slow_service(findings: Findings, *, verbose: bool) -> None:
+    """Print why a service was slow. With `verbose`, also print where the time of its requests went."""
+    assert findings.breakdown is not None
+    _print_part("8. Why was my service slow? (recorded)", [findings.breakdown.summary])
+    if verbose:
+        section = outline_breakdown(findings.breakdown, shorten_names(findings))
+        tables: list[Block] = [block for block in section.blocks if isinstance(block, Table)]
+        _write(render_outline(Outline("", [Section("", tables)])).strip())
+        print_line("The last row is the time that calls spent on the network or in the queue of shop/api.")
+
+
+def print_release(outlooks: Sequence[Outlook]) -> None:
+    """Print the verdict on the example release, and its reasons."""
+    lines = [outline_release(outlooks, []).headline, *(outlook.reason for outlook in outlooks)]
+    _print_part(
+        "9. Is this release safe? (generated input, for the cluster of part 6)", map(build_shortener(lines), lines)
+    )
+
+
+def _print_problems(introduction: str, findings: Findings) -> None:
+    problems = outline_problems(findings, shorten_names(findings))
+    outline = Outline(f"{introduction} {describe_result(findings, problems)}", [Section("", problems)])
+    _write(render_outline(outline).rstrip())
 
 
 def _print_part(title: str, lines: Iterable[str]) -> None:
@@ -246,17 +258,19 @@ def _print_part(title: str, lines: Iterable[str]) -> None:
         _write(wrap_text(line, "  "))
 
 
-def print_next_steps(settings_file: Path | None) -> None:
+def print_next_steps(settings_file: Path | None, html: Path | None) -> None:
     """Say how to see more. `settings_file` is None if the demo's files are temporary."""
     print_line()
     _write(f"Web UI: {colocate_command()} demo --serve. Details: --verbose. Inputs to edit: examples/.")
+    if html is not None:
+        _write(f"The scan's report with plots: {html}")
     if settings_file is not None:
         _write(f"Explore the stored results: {colocate_command()} --config {settings_file} interference")
 
 
 def print_loading(url: str) -> None:
     """Say that the server can be used, although most clusters are still missing."""
-    _write(f"\nOpen {url}/ to see these problems. The other clusters appear there as they are analysed.")
+    _write(f"Open {url}/ to see the first cluster. The others appear there as they are analysed.\n")
 
 
 def print_sources(settings_file: Path) -> None:
@@ -271,8 +285,8 @@ def print_serving(url: str, settings_file: Path) -> None:
     print_line()
     print_line(
         f"The web UI moves the times of the recordings up to the present."
-        f" Parts 1 and 11 are in the clusters {served_cluster.BEFORE_FIX} and"
-        f" {served_cluster.AFTER_FIX}, parts 3 to 5 in {CLUSTER}, and part 10 in {served_cluster.CALLS}."
+        f" Parts 6 and 7 are in the clusters {served_cluster.BEFORE_FIX} and"
+        f" {served_cluster.AFTER_FIX}, parts 1 to 4 in {CLUSTER}, and part 8 in {served_cluster.CALLS}."
         f" The cluster {served_cluster.CLUSTER} has a"
         " longer recording of six servers, and the examples. Copies of its pods go through the webhook. They never"
         " run, so their trial gets no verdict."
@@ -296,20 +310,17 @@ def _describe_detections(counts: tuple[int, int, int, int], threshold: float) ->
     return f"The advisor found {detected} of {harmful} pairs measured clearly above {_percent(threshold)}{flagged}."
 
 
-def _print_collection(result: DemoResult) -> None:
+def _print_collection_table(collection: Sequence[CollectionResult]) -> None:
     _print_table(
         "Collected data:",
         ("source", "scope", "outcome", "new rows", "rejected"),
-        [(row.source, row.scope, row.outcome, f"{row.rows:,}", str(row.refused)) for row in result.collection],
+        [(row.source, row.scope, row.outcome, f"{row.rows:,}", str(row.refused)) for row in collection],
         right_aligned=(3, 4),
     )
     print_line()
-    for row in result.collection:
+    for row in collection:
         if row.message:
             print_line(f"{row.source}/{row.scope}: {row.message}")
-    counts = result.snapshot.attribution.get(CLUSTER, {})
-    summary = ", ".join(f"{name} {count:,.0f}" for name, count in counts.items() if count)
-    print_line(f"Attribution of activations to pods and nodes: {summary or 'none'}")
 
 
 def _print_profile_table(result: DemoResult) -> None:

@@ -11,13 +11,16 @@ from typing import Any
 from colocation_advisor.demo import fake_openwhisk, fake_servers
 from colocation_advisor.demo.fake_servers import serve_json
 from colocation_advisor.demo.recording import Recording
+from colocation_advisor.scanner.checksum_comments import add_checksum, is_edited
 from pipeline.errors import BadInput
+from pipeline.file_io import read_text
 
 #: The name of the cluster that ran the recorded functions.
 CLUSTER = "functions"
 
+_WRITTEN_NAMES = ("colocate.toml", "colocation.duckdb", "colocation.snapshot", "kubeconfig.json", "first-day")
+_TITLE = "# Written by the demo. A real cluster is configured in the same way.\n"
 _SETTINGS = """\
-# Written by the demo. A real cluster is configured in the same way.
 advice.stale_after = "36500d"
 # The recording is short.
 schedule.backfill = "{hours}h"
@@ -53,14 +56,15 @@ def collection_time(recording: Recording) -> datetime:
     return recording.end + timedelta(seconds=5)
 
 
-def check_directory(directory: Path) -> None:
-    """Raise `BadInput` if a directory has settings or a store that are not the demo's, which would replace them."""
+def check_directory(directory: Path, more_names: Sequence[str]) -> None:
+    """Raise `BadInput` if the demo would replace a file in a directory that it has not written."""
     settings = directory / "colocate.toml"
-    first_line = _SETTINGS.splitlines()[0].encode()
-    if settings.is_file() and settings.read_bytes().startswith(first_line):
-        return
-    for path in (settings, directory / "colocation.duckdb"):
-        if path.exists():
+    text = read_text(settings) if settings.is_file() else ""
+    if is_edited(text):
+        raise BadInput(f"--directory: {settings} has been edited; choose another directory")
+    is_reused = text.startswith(_TITLE)
+    for path in (directory / name for name in (*_WRITTEN_NAMES, *more_names)):
+        if path.is_symlink() or (path.exists() and not is_reused):
             raise BadInput(f"--directory: {path} was not written by the demo; choose another directory")
 
 
@@ -110,7 +114,7 @@ def replay(
         if recording.invoker_log:
             text += 'invoker_namespace = "openwhisk"\n'
         text += "".join(_NAMESPACE.format(name=name, key=key) for name, key in keys.items())
-        settings.write_text(text, encoding="utf-8")
+        settings.write_text(add_checksum(_TITLE, text), encoding="utf-8")
         yield settings
 
 

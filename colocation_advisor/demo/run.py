@@ -1,14 +1,15 @@
-"""Run the demo: diagnose recorded services, learn from recorded functions, plan the examples, and prove fixes."""
+"""Run the demo: learn from recorded functions, plan the examples, diagnose recorded services, and prove fixes."""
 
 import os
 import shutil
 import signal
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -16,7 +17,7 @@ from msgspec import structs
 
 from colocation_advisor.demo import (
     example_inputs,
-    generated_functions,
+    first_day,
     output,
     served_cluster,
     service_scan,
@@ -35,8 +36,8 @@ from diagnosis.problems.published import read_plan
 from featurestore.numeric.parallel_map import create_pool
 from featurestore.records.findings import Findings
 from featurestore.snapshot import Snapshot
-from featurestore.store import queries
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import queries
 from interference.registry import snapshot_file
 from jobs import config
 from jobs.config import client_factories
@@ -53,6 +54,8 @@ schedule.as_of = {end}
 # Let the webhook change pods. By default, it only records its advice.
 advice.mode = "prefer"
 """
+
+type _OnCollected = Callable[[list[collect.CollectionResult]], None]
 
 
 def run_demo(
@@ -79,16 +82,18 @@ def run_demo(
         replay(functions, home) as path,
         create_pool(1, processes=True) as pool,
     ):
+        output_files.check_destinations(report, None)
         slow_service = pool.submit(_ask_in_background)
         settings = config.load_settings(path)
         _forget_earlier_run(settings)
-        before = _show_harm(story, report, verbose=verbose)
-        output.print_release(service_scan.check_release(story.before, before))
         result = _show_functions(functions, settings, timedelta(0), verbose=verbose)
-        output.print_examples()
-        output.print_slow_service(slow_service.result())
-        output.print_fixes(story, service_scan.scan_recording(story.after).findings, report)
-        output.print_next_steps(path if directory is not None else None)
+        output.print_requirements(verbose=verbose)
+        before = _scan_before_fixes(story, report)
+        output.print_harm(before.findings, verbose=verbose)
+        output.print_fixes(story, service_scan.scan_recording(story.after).findings, verbose=verbose)
+        output.print_slow_service(slow_service.result(), verbose=verbose)
+        output.print_release(service_scan.check_release(story.before, before))
+        output.print_next_steps(path if directory is not None else None, report)
     return collect.exit_code(result.collection)
 
 
@@ -127,7 +132,8 @@ def serve_demo(
 
         period = Period(story.after.since, story.after.until)
         age = time_shift.keep_within_hour(period, time_shift.measure_age(period.until))
-        before = _show_harm(story, report, verbose=verbose)
+        output_files.check_destinations(report, None)
+        before = _scan_before_fixes(story, report)
         _store_stage(served_cluster.BEFORE_FIX, story.before, before, settings, age)
         server = processes.start_child("colocation_advisor.cli", ("--config", str(path), "serve", "--no-schedule"))
         stack.callback(processes.terminate_children, [server], SHUTDOWN_TIMEOUT_S)
@@ -138,13 +144,14 @@ def serve_demo(
 
         after = service_scan.scan_recording(story.after)
         _store_stage(served_cluster.AFTER_FIX, story.after, after, settings, age)
-        output.print_release(service_scan.check_release(story.before, before))
         _show_functions(functions, settings, _choose_shift(functions), verbose=verbose)
         _store_calls(settings)
         served_cluster.collect_and_learn(services, settings)
-        output.print_examples(snapshot_file.load_snapshot(settings.store.snapshot))
-        output.print_slow_service(_ask_why_slow())
-        output.print_fixes(story, after.findings, report)
+        output.print_requirements(snapshot_file.load_snapshot(settings.store.snapshot), verbose=verbose)
+        output.print_harm(before.findings, verbose=verbose)
+        output.print_fixes(story, after.findings, verbose=verbose)
+        output.print_slow_service(_ask_why_slow(), verbose=verbose)
+        output.print_release(service_scan.check_release(story.before, before))
         output.print_serving(url, path)
         served_cluster.send_requests(services, url, settings, admitted, server)
         return server.wait()
@@ -154,7 +161,8 @@ def serve_demo(
 def serve_sources(directory: Path, swap: tuple[str, str] | None = None) -> int:
     """Replay the recording of functions until the user interrupts it, for a ``colocate collect`` of their own.
 
-    The directory gets the settings that point to the fake servers, the example inputs, and a generated load.
+    The directory gets the settings that point to the fake servers, the example inputs, and a recording of rare
+    functions.
     """
     recording = load_recording(swap)
     more_settings = _SOURCE_SETTINGS.format(end=collection_time(recording).isoformat())
@@ -170,7 +178,7 @@ def serve_sources(directory: Path, swap: tuple[str, str] | None = None) -> int:
         for file in example_inputs.TUTORIAL_FILES:
             if not (home / file.name).exists():  # The user may have edited it.
                 shutil.copyfile(file, home / file.name)
-        generated_functions.write_load(home / "generated")
+        shutil.copytree(first_day.DIRECTORY, home / "first-day", copy_function=shutil.copyfile, dirs_exist_ok=True)
         output.print_sources(path)
         while True:
             time.sleep(3600)  # On Windows, Ctrl-C interrupts a sleep, but not the wait for an event.
@@ -189,12 +197,17 @@ def _interrupt_on_signals() -> Iterator[None]:
             signal.signal(number, handler)
 
 
-def run_pipeline(recording: Recording, settings: config.Settings, shift: timedelta = timedelta(0)) -> DemoResult:
+def run_pipeline(
+    recording: Recording,
+    settings: config.Settings,
+    shift: timedelta = timedelta(0),
+    on_collected: _OnCollected | None = None,
+) -> DemoResult:
     """Collect from the replayed cluster, train a model, and place a new pod of the most affected function.
 
-    The collected history is moved by `shift` before the training.
+    The collected history is reported to `on_collected`, and moved by `shift` before the training.
     """
-    collection, snapshot = collect_and_learn(recording, settings, shift)
+    collection, snapshot = collect_and_learn(recording, settings, shift, on_collected)
     now = collection_time(recording) + shift
     policy = client_factories.build_policy(settings, CLUSTER, mode="prefer")
     pairs = compare_pairs(snapshot, CLUSTER, recording.measured)
@@ -208,12 +221,17 @@ def run_pipeline(recording: Recording, settings: config.Settings, shift: timedel
 
 
 def collect_and_learn(
-    recording: Recording, settings: config.Settings, shift: timedelta = timedelta(0)
+    recording: Recording,
+    settings: config.Settings,
+    shift: timedelta = timedelta(0),
+    on_collected: _OnCollected | None = None,
 ) -> tuple[list[collect.CollectionResult], Snapshot]:
     """Collect from the replayed cluster, move its history by `shift`, and train a model."""
-    from jobs.history import learn  # The scan should not wait for this slow import.
+    from jobs.history import learn  # With --serve, the first page should not wait for this slow import.
 
     collection = collect.run(settings, now=lambda: collection_time(recording), clusters=[CLUSTER])
+    if on_collected is not None:
+        on_collected(collection)
     if shift:
         Store(settings.store.path).write(lambda con: time_shift.shift_history(con, CLUSTER, shift))
     # Training only reads data that was collected before it started.
@@ -237,13 +255,10 @@ def _forget_earlier_run(settings: config.Settings) -> None:
     settings.store.snapshot.unlink(missing_ok=True)
 
 
-def _show_harm(story: FixStory, html: Path | None, *, verbose: bool) -> ScanResult:
-    output_files.check_destinations(html, None)
+def _scan_before_fixes(story: FixStory, html: Path | None) -> ScanResult:
     before = service_scan.scan_recording(story.before)
-    output.print_harm(before.findings, verbose=verbose)
     if html is not None:
-        findings = structs.replace(before.findings, notes=[BURSTS_NOTE, *before.findings.notes])
-        labelled = replace(before, findings=findings, source="The demo's recording, before the fixes")
+        labelled = replace(before, source="The demo's recording, before the fixes")
         output_files.write_html(labelled.to_html(), html)
     return before
 
@@ -266,12 +281,10 @@ def _choose_shift(recording: Recording) -> timedelta:
 def _show_functions(
     recording: Recording, settings: config.Settings, shift: timedelta, *, verbose: bool
 ) -> DemoResult:
-    output.print_introduction(recording)
-    result = run_pipeline(recording, settings, shift)
-    if verbose:
-        output.print_details(result)
+    output.print_introduction()
+    result = run_pipeline(recording, settings, shift, partial(output.print_collection, recording, verbose=verbose))
     output.print_pairs(result, verbose=verbose)
-    output.print_profiles(result)
+    output.print_classes(result, first_day.predict_rare_functions(), verbose=verbose)
     output.print_recommendation(result, verbose=verbose)
     return result
 
@@ -300,7 +313,7 @@ def _add_note(settings: config.Settings, cluster: str, note: str) -> None:
 @contextmanager
 def _work_directory(directory: Path | None) -> Iterator[Path]:
     if directory is not None:
-        check_directory(directory)
+        check_directory(directory, [f"{cluster}/kubeconfig.json" for cluster in served_cluster.CLUSTERS])
         directory.mkdir(parents=True, exist_ok=True)
         yield directory
         return

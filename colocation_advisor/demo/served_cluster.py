@@ -21,9 +21,9 @@ from colocation_advisor.demo.fake_servers import list_handler, serve_json, write
 from colocation_advisor.demo.service_scan import LIST_PATHS, ServiceRecording, scan_recording
 from colocation_advisor.scanner.result import ScanResult
 from colocation_advisor.server.webhook import admission_review
-from featurestore.store.control_store import ControlStore
-from featurestore.store.database import Store
-from featurestore.store.ingest import ingest
+from featurestore.store.engine.control_store import ControlStore
+from featurestore.store.engine.database import Store
+from featurestore.store.writes.ingest import ingest
 from interference.registry.snapshot_builder import publish_snapshot
 from jobs.config import Settings
 from jobs.disks.inputs import read_state_directory

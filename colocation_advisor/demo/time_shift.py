@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from featurestore.records.hourly_loss import floor_hour
 from featurestore.records.incidents import Incident
-from featurestore.store import incident_queries
+from featurestore.store.tables import incident_queries
 from pipeline.objects.pods import EPOCH
 from pipeline.records import Period
 

@@ -14,7 +14,7 @@ from jobs.config import PrometheusSettings
 from pipeline.clients.failures import redact
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.errors import SourceError
-from pipeline.promql import build_selector, quote_string
+from pipeline.monitoring.promql import build_selector, quote_string
 
 #: An alert of the advisor, and a series that its rules always record.
 ALERT: Final = "ColocationNoisyNeighbour"

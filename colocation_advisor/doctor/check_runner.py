@@ -27,7 +27,7 @@ from colocation_advisor.doctor.trace_checks import check_traces
 from colocation_advisor.report.source_advice import suggest_fix
 from colocation_advisor.scanner.connection import Connection, connect_prometheus, read_cluster
 from colocation_advisor.scanner.options import ScanSettings, validate_options
-from featurestore.store import collected_windows, queries
+from featurestore.store.tables import collected_windows, queries
 from jobs.config import ClusterSettings, PrometheusSettings, Settings, client_factories
 from jobs.history.window_collection import build_query_options, read_current_objects
 from pipeline.collectors import node_usage, nodes, placements, regions, workflows, workloads
@@ -403,5 +403,5 @@ _SOURCE_CHECKS: dict[str, _Check] = {
     "kubernetes": _check_kubernetes,
     "prometheus": _check_prometheus,
     "openwhisk": _check_openwhisk,
-    "traces": lambda settings, cluster, now, clock, seen: check_traces(cluster, now),
+    "traces": lambda settings, cluster, now, clock, seen: check_traces(settings.store, cluster, now),
 }

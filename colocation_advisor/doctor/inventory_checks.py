@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 
 from colocation_advisor.doctor.check_result import CheckResult, Verdict
-from pipeline.inventory import EXPORTERS, PRESSURE_ADVICE, Inventory
+from pipeline.monitoring.inventory import EXPORTERS, PRESSURE_ADVICE, Inventory
 
 
 def check_inventory(cluster: str, inventory: Inventory) -> Iterator[CheckResult]:

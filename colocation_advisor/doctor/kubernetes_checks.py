@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from colocation_advisor.doctor.check_result import CheckResult
-from featurestore.store.control_store import ControlStore
+from featurestore.store.engine.control_store import ControlStore
 from jobs.config import Settings
 from jobs.trial.trial_store import list_trials
 from pipeline.clients import api_paths

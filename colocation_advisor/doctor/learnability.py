@@ -14,7 +14,7 @@ from colocation_advisor.doctor.check_result import CheckResult, Verdict
 from colocation_advisor.doctor.endpoint_checks import describe_metric
 from colocation_advisor.doctor.inventory_checks import check_inventory
 from colocation_advisor.doctor.trace_checks import RUNS_CHECK
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from jobs.config import ClusterSettings, Settings
 from jobs.config.client_factories import expects_usage_of_all_pods
 from pipeline.collectors.windows.collector import collect_windows, list_seen_metrics
@@ -29,7 +29,7 @@ from pipeline.collectors.windows.survey import (
     survey_server,
 )
 from pipeline.errors import ColocationError
-from pipeline.inventory import take_inventory
+from pipeline.monitoring.inventory import take_inventory
 from pipeline.records import Period
 from pipeline.schemas import WINDOWS
 from pipeline.source_interfaces import MetricsSource
@@ -177,7 +177,7 @@ def judge_cluster(cluster: ClusterSettings, findings: Sequence[CheckResult], sto
         cannot.append(f"slowdowns of functions, because {cause}")
     if ("traces", RUNS_CHECK) in passed:
         can.append("which functions slow each other down, from OpenTelemetry's traces")
-    elif cluster.traces is not None and "activations" not in stored:
+    elif cluster.collects_traces and "activations" not in stored:
         cannot.append("slowdowns of traced functions, because no runs with a node were found")
     if stored and not can:
         can.append(f"slowdowns in the stored {' and '.join(stored)}")
@@ -185,7 +185,7 @@ def judge_cluster(cluster: ClusterSettings, findings: Sequence[CheckResult], sto
     failure = next((item for item in findings if item.verdict == "failed"), None)
     if failure is not None:
         step = f"fix the failed check '{failure.source} {failure.check}': {failure.fix}"
-    elif not can and cluster.traces is not None:
+    elif not can and cluster.collects_traces:
         step = "follow the warnings about the traces"
     elif not can and cluster.prometheus is None:
         step = "add [clusters.prometheus] (with Helm, set prometheus.url)"

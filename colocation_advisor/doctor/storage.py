@@ -13,19 +13,22 @@ from colocation_advisor.doctor.check_result import CheckResult, Verdict
 from colocation_advisor.doctor.webhook_checks import check_findings
 from colocation_advisor.report.source_advice import suggest_fix
 from featurestore.schemas import compute_usable_share, describe_usable_share
-from featurestore.store import gaps, queries, training_data
-from featurestore.store.control_store import ControlStore
-from featurestore.store.database import Store
-from featurestore.store.recovery import RESTORE_ADVICE
+from featurestore.store.engine.control_store import ControlStore
+from featurestore.store.engine.database import Store
+from featurestore.store.engine.recovery import RESTORE_ADVICE
+from featurestore.store.reads import training_data
+from featurestore.store.tables import queries
+from featurestore.store.writes import gaps
 from interference.registry import slices, snapshot_file
 from interference.registry.snapshot_builder import load_or_upgrade_snapshot
 from jobs.config import Settings, StoreSettings
 from jobs.history.damaged_files import find_kept_files
+from jobs.history.size_limit import estimate_capacity
 from jobs.trial.eligibility import check_eligibility
 from jobs.trial.lifecycle import describe_halt, describe_scope
 from jobs.trial.trial_store import list_trials
 from pipeline.errors import ColocationError, CorruptFileError, TemporaryError
-from pipeline.formats import format_duration, format_minute
+from pipeline.formats import format_bytes, format_duration, format_minute
 
 #: A slice of 1,000 functions can take a part of the first; DuckDB's log alone can take the second.
 _LOW_DISK_BYTES = 256 * 1024**2
@@ -89,7 +92,7 @@ def _check_disk_space(path: Path) -> Iterator[CheckResult]:
         return
     if free < _LOW_DISK_BYTES:
         message = f"{directory}: {free // 1024**2:,} MiB are free"
-        fix = "free some disk space, or shorten store.retention"
+        fix = "free some disk space, set store.max_size, or shorten store.retention"
         yield CheckResult("", "store", "disk", "failed" if free < _CRITICAL_DISK_BYTES else "warning", message, fix)
 
 
@@ -118,6 +121,7 @@ def _check_history(settings: Settings, now: datetime) -> Iterator[CheckResult]:
     store.verify()
     for error in slices.find_damaged_files(store)[:1]:
         yield CheckResult("", "store", "slice", "warning", str(error), "run colocate learn --full")
+    yield from _check_capacity(settings.store, store, now)
     collected = {cluster.name for cluster in settings.clusters}
     sources = store.read(queries.read_source_health).to_pylist()
     if not sources and not store.read(training_data.list_clusters):
@@ -142,6 +146,23 @@ def _check_history(settings: Settings, now: datetime) -> Iterator[CheckResult]:
     for gap in store.read(gaps.summarize_gaps):
         if not gap.lost or now - gap.until < settings.learn.period:
             yield _describe_gap(gap)
+
+
+def _check_capacity(settings: StoreSettings, store: Store, now: datetime) -> Iterator[CheckResult]:
+    """Warn if ``store.max_size`` holds fewer days of runs than the retention asks for, also before it is reached."""
+    max_bytes = settings.resolve_max_size()
+    if max_bytes is None or (capacity_s := store.read(lambda con: estimate_capacity(con, max_bytes, now))) is None:
+        return
+    retention_s = settings.retention.total_seconds()
+    if capacity_s >= retention_s:
+        yield CheckResult("", "store", "size", "ok", f"all {format_duration(retention_s)} of runs will fit")
+        return
+    message = (
+        f"about {format_duration(capacity_s)} of runs will fit into {format_bytes(max_bytes)}, so they expire before"
+        f" the retention of {format_duration(retention_s)}"
+    )
+    fix = "enlarge the volume or store.max_size, or shorten store.retention"
+    yield CheckResult("", "store", "size", "warning", message, fix)
 
 
 def _describe_gap(gap: gaps.GapSummary) -> CheckResult:

@@ -11,7 +11,7 @@ from colocation_advisor.doctor.check_result import CheckResult
 from colocation_advisor.report.source_advice import suggest_fix
 from pipeline.collectors.missing_usage import RunningPod, find_pods_without_usage, list_cpu_samples
 from pipeline.collectors.workloads import ClusterObjects
-from pipeline.inventory import SeenMetrics
+from pipeline.monitoring.inventory import SeenMetrics
 from pipeline.records import Batch, Period
 from pipeline.workload_names import WorkloadName
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Self
 
-from featurestore.records.finding_parts import Action
+from featurestore.records.actions import Action
 from featurestore.records.findings import Finding, NoisyNeighbour
 from featurestore.records.incidents import Incident
 from featurestore.records.problems import Problem
@@ -124,7 +124,7 @@ class ProblemCard:
         problem: The problem.
         worst: Its first finding.
         status: Whether it still goes on.
-        consequence: Sentences on the callers that waited for its victims, and on what else began and ended with it.
+        consequence: The problem's details, the callers that waited, and what else began and ended with it.
         remedy: What to do, or what was done.
         action: The step of the plan that the remedy names, if any.
         fallback: A step that helps even if the advice of `action` is not followed.

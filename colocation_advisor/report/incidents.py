@@ -20,7 +20,6 @@ from featurestore.records.incidents import (
     IncidentVictim,
     SharedResource,
 )
-from pipeline.counted_resources import COUNTED_RESOURCES
 from pipeline.formats import (
     Names,
     capitalize,
@@ -33,6 +32,7 @@ from pipeline.formats import (
     join_names,
     join_workloads,
 )
+from pipeline.monitoring.counted_resources import COUNTED_RESOURCES
 from pipeline.times import format_time
 from pipeline.workload_names import FOREIGN_WORKLOAD
 

@@ -2,10 +2,12 @@
 
 from collections.abc import Collection, Mapping, Sequence
 
+from colocation_advisor.report.tables import NAME_FILTERS
 from diagnosis.findings.short_names import omit_kinds, suggest_workloads
-from featurestore.snapshot import Snapshot
+from featurestore.records.subjects import choose_match
+from featurestore.snapshot import Snapshot, read_subjects
 from pipeline.errors import BadInput
-from pipeline.workload_names import REGION_PREFIX, region_function_name, respell_name
+from pipeline.workload_names import REGION_PREFIX, region_function_name
 
 _LIST_COMMANDS: Mapping[str, str] = {
     "workload": "colocate workloads",
@@ -34,18 +36,34 @@ def list_short_names(snapshot: Snapshot) -> dict[str, str]:
     return omit_kinds({name for names in names_by_cluster(snapshot).values() for name in names})
 
 
-def expand_name(name: str, snapshot: Snapshot) -> str:
-    """Expand ``namespace/name``, or respell a kind, if that names one workload. Other names stay unchanged."""
-    short_names = list_short_names(snapshot)
-    if name not in short_names and respell_name(name) in short_names:
-        return respell_name(name)
-    return next((full for full, short in short_names.items() if short == name), name)
+def expand_name(name: str, snapshot: Snapshot, cluster: str | None = None) -> str:
+    """Return the full name of the subject or operation that a name means, in one or any cluster.
+
+    An unknown name stays unchanged.
+
+    Raises:
+        BadInput: If the name is ambiguous.
+    """
+    matches = set[str]()
+    for each, names in names_by_cluster(snapshot).items():
+        if cluster in (None, each):
+            subjects = read_subjects(snapshot, each)
+            own = subjects.list_matches(name, names - (subjects.operations - subjects.owners))
+            matches.update([name] if len(own) == 1 and name in subjects.operations else own)
+    return name if name in matches else choose_match(name, sorted(matches)) or name
+
+
+def expand_subject(name: str, snapshot: Snapshot, cluster: str | None = None) -> str:
+    """Like `expand_name`, but replace an operation by its workload."""
+    name = expand_name(name, snapshot, cluster)
+    subjects = (read_subjects(snapshot, each) for each in snapshot.clusters if cluster in (None, each))
+    return next((each.list_owners(name)[0] for each in subjects if name in each.operations - each.owners), name)
 
 
 def expand_filters(filters: Mapping[str, str], snapshot: Snapshot) -> dict[str, str]:
-    """Apply `expand_name` to those filters of a table that name a workload."""
-    keys = filters.keys() & {"victim", "aggressor", "workload"}
-    full_names = {key: expand_name(filters[key], snapshot) for key in keys}
+    """Apply `expand_name` to those filters of a table that name a workload or a function."""
+    keys = filters.keys() & NAME_FILTERS
+    full_names = {key: expand_name(filters[key], snapshot, filters.get("cluster")) for key in keys}
     return {**filters, **full_names}
 
 

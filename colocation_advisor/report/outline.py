@@ -21,22 +21,16 @@ from colocation_advisor.report.blocks import (
 )
 from colocation_advisor.report.incidents import outline_incidents
 from colocation_advisor.report.plan_outline import EDITS_TITLE, Detail, outline_action, tabulate_edits
-from colocation_advisor.report.problems import describe_result, describe_state, outline_problems
+from colocation_advisor.report.problems import describe_result, describe_state, label_problem, outline_problems
 from diagnosis.findings.acceptance import list_acceptable, list_annotation_errors
 from diagnosis.findings.harm import rank_urgency
 from diagnosis.findings.ranking import shorten_names
 from diagnosis.problems.titles import describe_effect, describe_part, describe_size, name_cause
+from featurestore.records.actions import Action
+from featurestore.records.baseline import FindingOutcome
+from featurestore.records.breakdown import Breakdown, StepKind, TimeStep
 from featurestore.records.causes import CAUSES
-from featurestore.records.finding_parts import (
-    Account,
-    Action,
-    Breakdown,
-    CpuUsage,
-    FindingOutcome,
-    FindingState,
-    StepKind,
-    TimeStep,
-)
+from featurestore.records.finding_parts import Account, CpuUsage, FindingState
 from featurestore.records.findings import Findings, NodeFinding, NoisyNeighbour, Subject
 from featurestore.records.incidents import ResourceKind, SharedResource
 from featurestore.records.risks import Risk
@@ -172,12 +166,22 @@ def _tabulate(title: str, headers: Sequence[str], rows: Sequence[Sequence[str]],
     return Section(title, [table])
 
 
-def outline_edits(plan: Sequence[Action], problems: Sequence[ProblemCard], names: Names, limit: int) -> Section:
-    """Tabulate what the steps of some problems set. The table has room for `limit` fixes of the usual size."""
-    steps = [step for card in problems for step in (card.action, card.fallback) if step]
-    ranks = {rank for step in steps for rank in (step.rank, *step.requires)}
-    actions = [action for action in plan if action.rank in ranks]
-    return Section(EDITS_TITLE, list(tabulate_edits(actions, names, _EDITS_PER_FIX * limit)))
+def outline_edits(
+    plan: Sequence[Action], problems: Sequence[ProblemCard], names: Names, limit: int, *, shows_plan: bool = True
+) -> Section:
+    """Tabulate what the steps of some problems set. The table has room for `limit` fixes of the usual size.
+
+    Unless the same page `shows_plan`, a step is named by its problem, and not by its number.
+    """
+    purposes: dict[int, str] = {}
+    for card in problems:
+        for step in filter(None, (card.action, card.fallback)):
+            role = ", as the fallback" if step is card.fallback else ""
+            purpose = "" if shows_plan else label_problem(card, names) + role
+            purposes = dict.fromkeys((step.rank, *step.requires), purpose) | purposes
+    actions = [action for action in plan if action.rank in purposes]
+    tables = tabulate_edits(actions, names, _EDITS_PER_FIX * limit, None if shows_plan else purposes)
+    return Section(EDITS_TITLE, list(tables))
 
 
 def outline_risks(
@@ -268,7 +272,11 @@ def outline_breakdown(breakdown: Breakdown | None, names: Names) -> Section:
 def _format_step(step: TimeStep, names: Names) -> tuple[str, ...]:
     name = names[step.workload] if step.workload else "other callees"
     labels = {
-        StepKind.ITSELF: f"{name} itself",
+        StepKind.WAITING_TO_START: "waiting to start",
+        StepKind.COLD_START: "cold start",
+        StepKind.OWN_WORK: "its own work",
+        StepKind.WAITING: "waiting for a CPU, a disk or memory",
+        StepKind.ITSELF: f"not measured within {name}",
         StepKind.CALLS: f"calls to {name}",
         StepKind.MORE_CALLS: f"more calls to {name} than usual",
         StepKind.NOT_MEASURED: "not measured by the callee",

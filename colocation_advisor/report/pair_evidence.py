@@ -1,10 +1,11 @@
 """Gather the data that explains the estimated slowdown of one workload (victim) by another (aggressor)."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 from difflib import get_close_matches
 from functools import partial
+from itertools import compress
 from typing import Any
 
 import pyarrow as pa
@@ -17,13 +18,22 @@ from diagnosis.findings.function_explanation import PairFacts, count_overlaps_by
 from diagnosis.findings.service_explanation import WindowPairFacts, explain_window_pair
 from diagnosis.problems.published import read_plan
 from diagnosis.team_access.namespaces import Namespace
-from featurestore.factor_columns import DIMENSIONS, PRESSURES, SENSITIVITIES, multiply_factors
+from featurestore.factor_columns import (
+    DIMENSIONS,
+    LOG_SDS,
+    PRESSURES,
+    SENSITIVITIES,
+    multiply_factors,
+    predict_interval,
+)
 from featurestore.records.findings import Findings
+from featurestore.records.subject_tables import choose_pairs
 from featurestore.records.verdicts import PairStatus, Reason, Verdict
 from featurestore.schemas import describe_usable_share
-from featurestore.snapshot import Snapshot, iter_rows
-from featurestore.store import activation_staging, queries
-from featurestore.store.database import Store
+from featurestore.snapshot import Snapshot, iter_rows, read_subjects
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import queries
+from featurestore.store.writes import activation_staging
 from interference.functions.types import EstimatorOptions
 from interference.registry import models
 from interference.registry.models import Model
@@ -71,8 +81,8 @@ def explain(
     Raises:
         BadInput: If a function or the node type is unknown, or the store cannot be read.
     """
-    victim = expand_name(victim, snapshot)
-    aggressor = expand_name(aggressor, snapshot)
+    victim = expand_name(victim, snapshot, cluster)
+    aggressor = expand_name(aggressor, snapshot, cluster)
     store_exists = settings.store.path.exists()
     store = Store(settings.store.path, timeout or settings.store.deadline) if store_exists else None
     explanations = []
@@ -82,12 +92,16 @@ def explain(
             raise BadInput(
                 f"node type {node_type!r}: not found in cluster {name}; {_describe_node_types(node_types)}"
             )
-        advice = _quote_plan(read_plan(snapshot, name), victim, aggressor)
+        subjects = read_subjects(snapshot, name)
+        advice = _quote_plan(read_plan(snapshot, name), subjects.list_owners(victim), subjects.list_owners(aggressor))
         for row in _pair_rows(snapshot, victim, aggressor, name, node_type):
-            one_way = victim == aggressor or victim.startswith(REGION_PREFIX)
-            reverse = None if one_way else _pair_rows(snapshot, aggressor, victim, name, row["node_type"])[0]
+            one_way = row["victim"] == row["aggressor"] or victim.startswith(REGION_PREFIX)
+            reverse = None
+            if not one_way:
+                reverse = _pair_rows(snapshot, row["aggressor"], row["victim"], name, row["node_type"])[0]
             summary = _workload_summary(snapshot, name, victim)
-            if row["signal"] is not None or summary.get("signal", "activations") != "activations":
+            has_runs = summary.get("signal", "activations") == "activations" or row["activations"]
+            if row["signal"] is not None or not has_runs:
                 facts = _gather_window_facts(snapshot, store, row, reverse, summary)
                 explanations.append(explain_window_pair(facts) | advice)
             else:
@@ -95,9 +109,9 @@ def explain(
     return explanations
 
 
-def _quote_plan(planned: Findings | None, victim: str, aggressor: str) -> dict[str, Any]:
+def _quote_plan(planned: Findings | None, victims: Sequence[str], aggressors: Sequence[str]) -> dict[str, Any]:
     planned = planned or Findings()
-    ids = {pair.id for pair in planned.findings if (pair.victim, pair.aggressor) == (victim, aggressor)}
+    ids = {pair.id for pair in planned.findings if pair.victim in victims and pair.aggressor in aggressors}
     actions = [action for action in planned.plan if ids.intersection(action.finding_ids)]
     advice = [f"Action {action.rank} of the plan: {action.title}" for action in actions]
     if actions:
@@ -124,7 +138,16 @@ def _pair_rows(
 ) -> list[Mapping[str, Any]]:
     """Return the snapshot's estimates for a victim and an aggressor, or one row for a pair that never met."""
     filters = {"victim": victim, "aggressor": aggressor, "cluster": cluster}
-    rows: list[Mapping[str, Any]] = select_rows(TABLE_SPECS["interference"], snapshot, filters).to_pylist()
+    pairs = select_rows(TABLE_SPECS["interference"], snapshot, filters)
+    names = list(zip(pairs["victim"].to_pylist(), pairs["aggressor"].to_pylist(), strict=True))
+    chosen = (victim, aggressor)
+    if len(set(names)) > 1 or (names and chosen not in names):  # One pair of operations stands for their workloads.
+        subjects = read_subjects(snapshot, cluster)
+        is_asked = pc.field("victim").isin(subjects.list_owners(victim))
+        is_asked &= pc.field("aggressor").isin(subjects.list_owners(aggressor))
+        best = choose_pairs(pairs, subjects).filter(is_asked).to_pylist()[0]
+        chosen = (best["victim_function"], best["aggressor_function"])
+    rows: list[Mapping[str, Any]] = list(compress(pairs.to_pylist(), (each == chosen for each in names)))
     if node_type is not None:
         specific = [row for row in rows if row["node_type"] == node_type]
         rows = specific or [row for row in rows if not row["node_type"]]
@@ -138,6 +161,9 @@ def _pair_rows(
             "reason": Reason.PREDICTED.value,
             "slowdown": multiply_factors(suffering, causing),
         }
+        log_sds = (suffering["sensitivity_log_sd"], causing["pressure_log_sd"])
+        if None not in log_sds:
+            row["low"], row["high"] = predict_interval(row["slowdown"], *log_sds)
     return [row]
 
 
@@ -152,10 +178,12 @@ def _gather_facts(
     node_types = _node_types(snapshot, cluster)
     name = snapshot.models.get(cluster, "")
     facts: dict[str, Any] = {"model": {"model": name}, "has_details": False}
+    subjects = read_subjects(snapshot, cluster)
     if store is not None:
-        facts |= store.read(partial(_read_model_details, cluster=cluster, model=name, pair=pair))
+        functions = {role: subjects.to_function(pair[role]) for role in ("victim", "aggressor")}
+        facts |= store.read(partial(_read_model_details, cluster=cluster, model=name, pair=functions))
         if pair["period_start"] is not None:
-            overlaps = _overlaps_by_node(store, pair, cluster, pair["period_start"])
+            overlaps = _overlaps_by_node(store, functions, cluster, pair["period_start"])
             facts["overlaps_by_node"] = [{**row, "node_type": node_types.get(row["node"], "")} for row in overlaps]
     return PairFacts(
         pair=pair,
@@ -178,8 +206,9 @@ def _workload_summary(snapshot: Snapshot, cluster: str, workload: str) -> dict[s
 
 
 def _read_dimensions(snapshot: Snapshot, cluster: str, workload: str) -> dict[str, Any]:
-    spec = replace(TABLE_SPECS["workloads"], wide_columns=DIMENSIONS)
-    return _first_row(select_rows(spec, snapshot, {"cluster": cluster, "workload": workload}, wide=True).to_pylist())
+    summaries = pa.concat_tables([snapshot["operations"], snapshot["workload_summaries"]])
+    is_selected = (pc.field("cluster") == cluster) & (pc.field("workload") == workload)
+    return _first_row(summaries.filter(is_selected).select([*DIMENSIONS, *LOG_SDS]).to_pylist())
 
 
 def _gather_window_facts(

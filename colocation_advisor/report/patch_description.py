@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from diagnosis.findings.ranking import shorten_names
-from featurestore.records.finding_parts import Action, ActionKind, Change
+from featurestore.records.actions import Action, ActionKind, Change
 from featurestore.records.findings import Findings
 from featurestore.records.problems import Problem
 from pipeline.formats import Names, count_noun
@@ -25,7 +25,7 @@ def describe_changes(findings: Findings, action: Action, changes: Sequence[Chang
     for problem in problems:
         further_victims = [names.get(name, name) for name in workloads if name in problem.victims[1:]]
         role = f" The victims include {join_names(further_victims)}." if further_victims else ""
-        lines.append(f"Problem: {problem.title}{role}")
+        lines.append(f"Problem: {problem.title}{role} {problem.details}".rstrip())
     lines.append(f"Managed by: {managers or 'no application or release that the cluster names'}")
     for edit in edits:
         prefix = f"{names.get(edit.workload, edit.workload)}, " if len(workloads) > 1 else ""

@@ -1,23 +1,34 @@
 """Outline an action of the plan. It shows all of its changes, in order and after its warnings, or none of them."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from enum import IntEnum, auto
 from itertools import takewhile
 from typing import Final
 
 from msgspec.structs import replace
 
-from colocation_advisor.report import wording
 from colocation_advisor.report.blocks import Block, Command, Item, Patch, RiskItem, Section, Step, Table
-from featurestore.records.finding_parts import DOING_NOTHING, Action, Change, ComparedOption, HelmValues
+from featurestore.records.actions import (
+    DOING_NOTHING,
+    NO_PATCH,
+    Action,
+    ActionKind,
+    Change,
+    ComparedOption,
+    HelmValues,
+)
 from jobs.runtime.json_conversion import to_jsonable
 from pipeline.formats import Names, count_noun, format_lost, format_share, join_names, join_workloads
 from pipeline.yaml_output import dump_yaml
 from remedies.delivery.helm_values import CPU_TARGET
 
 EDITS_TITLE: Final = "What the fixes change"
+_NO_MANIFEST: Final = (
+    "The advisor has not read the manifest from the Kubernetes API, so make this change in your own manifest."
+)
 _MAX_RESTARTS: Final = 4
 _MAX_MANAGERS: Final = 2
+_MAX_VICTIMS: Final = 10
 _MAX_OPTIONS: Final = 3
 #: A scan of one day can lack its first and its last window.
 _MIN_DAYS: Final = 0.95
@@ -39,7 +50,7 @@ def outline_action(action: Action, names: Names, detail: Detail, days: float) ->
     if detail >= Detail.REASON:
         blocks.append(_describe_reason(action))
     if detail >= Detail.GAIN_AND_COST:
-        blocks += _describe_gain(action, detail, days)
+        blocks += _describe_gain(action, names, detail, days)
         blocks += _describe_cost(action, names)
     if detail is Detail.EVERYTHING:
         blocks += _compare_options(action, days)
@@ -71,17 +82,20 @@ def outline_action_page(action: Action, names: Names, days: float) -> list[Secti
     The commands form one block to copy, which stops at the first error.
     """
     pasted = list(takewhile(lambda change: change.command, action.changes))
-    blocks: list[Block] = list(tabulate_edits([action], names))
+    blocks: list[Block] = list(tabulate_edits([action], names, purposes={}))
+    obstacles = _explain_missing_command(action)
+    notes = [note for note in action.notes if note not in obstacles]
     blocks += [Item("Change", _summarize_change(change, names)) for change in pasted if not change.edits]
     blocks += _describe_cost(action, names)
     blocks += _describe_risks(action)
     if pasted:
         blocks.append(Patch([*(f"{change.command} &&" for change in pasted[:-1]), pasted[-1].command]))
     blocks += _describe_changes(replace(action, changes=action.changes[len(pasted) :]), names, Detail.EVERYTHING)
+    blocks += [Item("No command", obstacle) for obstacle in obstacles]
     blocks.append(_describe_reason(action))
-    blocks += _describe_gain(action, Detail.REASON, days)
+    blocks += _describe_gain(action, names, Detail.REASON, days)
     folded: dict[str, list[Block]] = {
-        count_noun(len(action.notes), "note"): [Item("", note) for note in action.notes],
+        count_noun(len(notes), "note"): [Item("", note) for note in notes],
         "Compared options": list(_compare_options(action, days)),
         "Try it on one pod first": list(_describe_trial(action, names, Detail.EVERYTHING)),
         "Undo": list(_describe_undo(action.changes)),
@@ -91,15 +105,34 @@ def outline_action_page(action: Action, names: Names, days: float) -> list[Secti
     return [Section("", blocks), *sections]
 
 
-def tabulate_edits(actions: Sequence[Action], names: Names, limit: int | None = None) -> Iterator[Table]:
-    """Yield a table of at most `limit` of the fields that some actions set, unless they set none."""
-    rows = [
-        (str(action.rank), names.get(edit.workload, edit.workload), edit.field, edit.old, edit.new)
-        for action in actions
-        for edit in action.list_edits()
-    ]
+def _explain_missing_command(action: Action) -> list[str]:
+    """Say why an action has nothing to copy, unless its changes say where to make them."""
+    obstacles = [note for note in action.notes if note.startswith(NO_PATCH)]
+    for change in (*action.changes, *action.proposals):
+        needs_manifest = change.edits or action.kind is ActionKind.SEPARATE
+        if needs_manifest and not (change.command or change.patch or change.manager):
+            return [*obstacles, _NO_MANIFEST]
+    return obstacles
+
+
+def tabulate_edits(
+    actions: Sequence[Action], names: Names, limit: int | None = None, purposes: Mapping[int, str] | None = None
+) -> Iterator[Table]:
+    """Yield a table of at most `limit` of the fields that some actions set, unless they set none.
+
+    A page that shows no numbered plan passes `purposes`, which say by rank what each step is for.
+    """
+    rows = []
+    for action in actions:
+        label = str(action.rank) if purposes is None else purposes.get(action.rank, "-")
+        rows += [
+            (label, names.get(edit.workload, edit.workload), edit.field, edit.old, edit.new)
+            for edit in action.list_edits()
+        ]
     if rows:
-        yield Table(EDITS_TITLE, ("Step", "Workload", "Field", "Old value", "New value"), rows[:limit], len(rows))
+        headers = ("Step" if purposes is None else "For", "Workload", "Field", "Old value", "New value")
+        table = Table(EDITS_TITLE, headers, rows[:limit], len(rows))
+        yield table if purposes is None else table.drop_empty_columns()
 
 
 def _describe_reason(action: Action) -> Item:
@@ -163,7 +196,7 @@ def format_gain(action: Action, days: float) -> str:
     return ", ".join(parts)
 
 
-def _describe_gain(action: Action, detail: Detail, days: float) -> Iterator[Item]:
+def _describe_gain(action: Action, names: Names, detail: Detail, days: float) -> Iterator[Item]:
     if gain := format_gain(action, days):
         text = f"Removes about {gain}."
         if action.options and (latency_gain := action.options[0].latency_gain):
@@ -171,8 +204,8 @@ def _describe_gain(action: Action, detail: Detail, days: float) -> Iterator[Item
         yield Item("Gain", text)
     elif action.gain_note and (action.is_fix or action.rank == 1):
         yield Item("Gain", action.gain_note)
-    if action.findings and detail is Detail.EVERYTHING:
-        yield Item("Findings", wording.format_ranks(action.findings))
+    if action.findings and action.victims and detail is Detail.EVERYTHING:
+        yield Item("For", f"{join_workloads(action.victims, names, _MAX_VICTIMS)}.")
 
 
 def _describe_cost(action: Action, names: Names) -> Iterator[Item]:
@@ -208,6 +241,8 @@ def _describe_changes(action: Action, names: Names, detail: Detail) -> Iterator[
             yield Item("Change", _summarize_change(change, names))
         if change.command:
             yield Command(change.command)
+        elif change.settings:
+            yield Patch(change.settings)
         elif change.manifest:
             yield _format_yaml(change.manifest)
         elif change.helm:

@@ -14,7 +14,9 @@ def preview_problems(findings: Findings) -> list[str]:
         return []
     problems = [problem for problem in findings.problems if problem.is_current]
     lines = [f"Preliminary problems, from {format_period(findings.since, findings.until)}:"]
-    lines += [f"  {problem.severity}: {problem.title}" for problem in problems[:_MAX_PROBLEMS]]
+    lines += [
+        f"  {problem.severity}: {problem.title} {problem.details}".rstrip() for problem in problems[:_MAX_PROBLEMS]
+    ]
     if not problems:
         lines.append("  None found so far.")
     if len(problems) > _MAX_PROBLEMS:

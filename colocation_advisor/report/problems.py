@@ -10,13 +10,25 @@ from colocation_advisor.report.blocks import Item, ProblemCard
 from diagnosis.findings.acceptance import list_accepted
 from diagnosis.problems.periods import find_last_harm
 from diagnosis.problems.titles import (
+    advise_on_part,
     advise_on_place,
     advise_on_service,
     describe_callers,
     describe_consequences,
+    name_cause,
 )
-from featurestore.records.finding_parts import Action, FindingState, Severity
-from featurestore.records.findings import Dependency, Finding, Findings, Unexplained
+from featurestore.records.actions import Action
+from featurestore.records.finding_parts import FindingState, Severity
+from featurestore.records.findings import (
+    ColdStarts,
+    Dependency,
+    Finding,
+    Findings,
+    NoisyNeighbour,
+    OwnWork,
+    Queue,
+    Unexplained,
+)
 from featurestore.records.impact import IMPACT
 from featurestore.records.problems import Problem
 from featurestore.records.proofs import FixVerdict
@@ -73,7 +85,7 @@ def outline_problems(
         step = None if problem.action is None or problem.is_background else findings.plan[problem.action]
         members = [by_id[name] for name in problem.findings]
         sentences = (describe(problem, members, names) for describe in (describe_callers, describe_consequences))
-        consequence = " ".join(filter(None, sentences))
+        consequence = " ".join(filter(None, [problem.details, *sentences]))
         origin = by_id.get(worst.linked_id, worst) if isinstance(worst, Dependency) else worst
         # The answer about one workload lacks the steps that help only the culprit's other victims.
         is_planned = worst.problem_id in planned or bool(findings.breakdown and origin.subject.aggressor)
@@ -84,6 +96,10 @@ def outline_problems(
             remedy = Item("Advice", advise_on_place(names[origin.path[-1]], origin.fact))
         if isinstance(origin, Unexplained) and problem.is_background:
             remedy = Item("Advice", advise_on_service(names[origin.victim], origin.fact))
+        if isinstance(origin, Queue | ColdStarts | OwnWork) and problem.is_background:
+            remedy = Item("Advice", advise_on_part(origin, names[origin.victim]))
+        if worst.is_uncertain and worst.is_consequence and not step:
+            remedy = Item("Advice", "Fix the shortage that began and ended with it. The evidence shows that problem.")
         if origin.receipt and not step:
             remedy = Item(remedy.label, remedy.text + _describe_callers_gain(origin, members, names))
         if step and worst.is_consequence:
@@ -99,24 +115,37 @@ def outline_problems(
     return cards
 
 
+def label_problem(card: ProblemCard, names: Names) -> str:
+    """Name a problem in a few words: "batch/export → shop/web and 2 more"."""
+    return f"{name_cause(card.worst, names)} → {join_workloads(card.problem.victims, names, 1)}"
+
+
 def count_leading(cards: Sequence[ProblemCard], minimum: int) -> int:
     """Return how many cards the first screen shows: the `minimum`, or more if that would hide a critical problem."""
     positions = [number for number, card in enumerate(cards[:_MAX_CRITICAL], 1) if card.label == Severity.CRITICAL]
     return max([minimum, *positions])
 
 
-def read_last_harm(finding: Finding) -> datetime | None:
-    """Return when a finding last did harm, or None if it is active only by a model's estimate."""
-    is_assumed = finding.state is FindingState.ACTIVE and not (finding.harm.has_loss or finding.incidents)
+def read_last_harm(finding: Finding, until: datetime | None) -> datetime | None:
+    """Return when a finding last did harm, for its card and its rows, given the end of the reported period.
+
+    The record of loss dates the harm in that period. The result is None if the finding is active only by an estimate.
+    """
+    if until and finding.last_seen and finding.last_seen > until + timedelta(minutes=1):
+        return finding.last_seen if finding.harm.has_loss or finding.incidents else None
+    if recorded := finding.harm.last_seen:
+        return min(recorded, until or recorded)
+    is_undated = isinstance(finding, NoisyNeighbour) or not finding.harm.has_loss
+    is_assumed = finding.state is FindingState.ACTIVE and is_undated and not finding.incidents
     return None if is_assumed else finding.last_seen
 
 
 def _choose_last_seen(worst: Finding, of_problem: datetime | None, until: datetime | None) -> datetime | None:
     """Return the end of a problem's harm, unless that of its `worst` finding is after the period, or long before."""
-    own = read_last_harm(worst)
-    if own is None or of_problem is None or (until and own > until + timedelta(minutes=1)):
-        return own
-    return of_problem if of_problem - own < IMPACT.alert_duration else own
+    own = read_last_harm(worst, until)
+    if own is None or of_problem is None:
+        return own or of_problem
+    return max(own, of_problem) if of_problem - own < IMPACT.alert_duration else own
 
 
 def _describe_status(finding: Finding, findings: Findings, last_seen: datetime | None, *, is_lasting: bool) -> str:
@@ -167,10 +196,10 @@ def _describe_attempt(members: Sequence[Finding], names: Names, until: datetime 
 
 
 def _describe_later_harm(worst: Finding, others: Sequence[Finding], until: datetime | None) -> str:
-    own = read_last_harm(worst)
+    own = read_last_harm(worst, until)
     if own is None or worst.state is not FindingState.ACTIVE:
         return ""
-    latest = max([own, *filter(None, map(read_last_harm, others))])
+    latest = max([own, *filter(None, (read_last_harm(each, until) for each in others))])
     is_later = latest - own >= IMPACT.alert_duration
     return f"; other harm from this cause was seen at {format_time(latest, until)}" if is_later else ""
 

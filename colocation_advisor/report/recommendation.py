@@ -29,7 +29,7 @@ from rules.hpa.plugin import ConsumerIndex
 from rules.recommend import Evaluation, RankedNode, Recommendation, evaluate
 from rules.request_builder import build_request
 from rules.view.policy_settings import ADVISING_MODES, Policy
-from rules.view.view import load_view
+from rules.view.view import View, load_view
 
 _MAX_NAMES: Final = 3
 
@@ -74,18 +74,7 @@ def evaluate_manifest(
     """
     manifest = source.manifest if isinstance(source, PodInput) else source
     record = objects.pod_from_mapping(manifest.pod)
-    labels = policy.function_labels
-    prefix = policy.label_prefix
-    view = load_view(
-        snapshot,
-        cluster,
-        at,
-        function_labels=labels,
-        function_namespaces=policy.function_namespaces,
-        label_prefix=prefix,
-        overwritten=policy.overwrites_labels,
-    )
-    view = view.with_input(StreamJobRules(hosts or {}))
+    view = load_policy_view(snapshot, cluster, policy, at, hosts)
     pod_namespace = namespace or manifest.namespace
     request = build_request(
         manifest.pod, record, view, namespace=pod_namespace, cluster=cluster, policy=policy, intents=intents
@@ -102,6 +91,20 @@ def evaluate_manifest(
             )
             request = request.with_input(PodVolumes(volumes, disks, symmetric))
     return evaluate(request, view, policy, decision=str(uuid4()), at=at, runner=ThreadedRunner())
+
+
+def load_policy_view(snapshot: Snapshot, cluster: str, policy: Policy, at: datetime, hosts: HostRules | None) -> View:
+    """Build a cluster's view from the snapshot, with the policy's labels and the stream jobs' host constraints."""
+    view = load_view(
+        snapshot,
+        cluster,
+        at,
+        function_labels=policy.function_labels,
+        function_namespaces=policy.function_namespaces,
+        label_prefix=policy.label_prefix,
+        overwritten=policy.overwrites_labels,
+    )
+    return view.with_input(StreamJobRules(hosts or {}))
 
 
 def is_always_patched(request: Request, policy: Policy, trials: TrialIndex) -> bool:

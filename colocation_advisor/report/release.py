@@ -7,10 +7,10 @@ from typing import Final
 
 from colocation_advisor.report.blocks import Block, Command, Item, Outline, Paragraph, Patch, Section, Table
 from colocation_advisor.report.wording import build_shortener
-from diagnosis.findings.short_names import omit_kind
 from featurestore.records.risks import Answer, Outlook
 from jobs.release_input import UncheckedObject
 from pipeline.formats import count_noun, join_names
+from pipeline.objects.workloads import omit_kind
 from pipeline.workload_names import NAME_IN_TEXT
 from pipeline.yaml_output import dump_yaml
 

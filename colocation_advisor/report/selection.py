@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from diagnosis.findings.short_names import omit_kinds, suggest_workloads
+from diagnosis.findings.short_names import suggest_workloads
 from diagnosis.problems import published
-from diagnosis.problems.grouping import add_problems
+from diagnosis.problems.grouping import add_problems, hide_harmless
 from diagnosis.problems.namespace_filter import select_findings
 from diagnosis.team_access.namespaces import (
     Namespace,
@@ -23,14 +23,13 @@ from diagnosis.team_access.namespaces import (
 )
 from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import DAY, RETENTION
-from featurestore.snapshot import Snapshot
+from featurestore.snapshot import Snapshot, read_subjects
 from pipeline.errors import BadInput, BadRange
 from pipeline.records import Period
 from pipeline.times import format_time
-from pipeline.workload_names import respell_name
 
 if TYPE_CHECKING:
-    from featurestore.store.database import Store
+    from featurestore.store.engine.database import Store
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,7 +70,12 @@ class Selection:
 
     def read_selected(self, *, with_neighbours: bool) -> Findings:
         """Like `read_findings`, for a user who has the kubeconfig that the commands name."""
-        findings = self._read_published(with_neighbours=with_neighbours)
+        findings = self._select_namespace(self._read_published(with_neighbours=with_neighbours))
+        if self.time_range is None:
+            return findings
+        return hide_harmless(findings, published.read_plan(self.whole, self.cluster) or findings)
+
+    def _select_namespace(self, findings: Findings) -> Findings:
         if self.namespace is None or self.is_restricted:
             return findings
         assessed = self.snapshot["workload_summaries"]["assessed"].to_pylist()
@@ -102,11 +106,8 @@ class Selection:
             rows = self.snapshot[table].select(["cluster", "workload"]).filter(pc.field("cluster") == self.cluster)
             names.update(rows["workload"].unique().to_pylist())
         visible = {each for each in names if each and (self.namespace is None or self.namespace.owns(each))}
-        for full, short in omit_kinds(visible).items():
-            if name in (full, short):
-                return full
-        if respell_name(name) in visible:
-            return respell_name(name)
+        if workload := read_subjects(self.snapshot, self.cluster).find(name, visible):
+            return workload
         scope = f" in the namespace {self.namespace.name}" if self.namespace else ""
         raise BadInput(f"{parameter}: there is no such workload{scope}; {suggest_workloads(name, visible)}")
 

@@ -32,7 +32,7 @@ _REMEDIES: Final[Mapping[str, str]] = {
     "unknown_format": "let the invokers log in OpenWhisk's default format",
     "directory": "set traces.directory to the directory of the Collector's file exporter, and let this user read it",
     "trace_file": "follow the message, and remove that file from traces.directory",
-    "no_pods": "add the k8sattributes processor to the Collector's traces pipeline",
+    "no_pods": "add the k8s_attributes processor to the Collector's traces pipeline",
     "bad_query": "correct the configured query",
     "partial_response": "repair the store that the server names, or set prometheus.ignore_warnings if it is harmless",
     "several_clusters": "add the option or the setting in this message, with the value of your cluster",

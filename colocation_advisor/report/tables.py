@@ -1,6 +1,6 @@
 """The tables that the commands and the HTTP API list: their columns, filters and sort order."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import reduce
 
@@ -9,9 +9,10 @@ import pyarrow.compute as pc
 
 from featurestore.arrow_conversion import decode_dictionaries
 from featurestore.records.interference_classes import CLASS_ORDER, InterferenceClass, expand_class
+from featurestore.records.subject_tables import choose_pairs, drop_pairs
 from featurestore.records.verdicts import PairStatus
 from featurestore.schemas import FACTORS
-from featurestore.snapshot import Snapshot, iter_rows
+from featurestore.snapshot import Snapshot, iter_rows, read_subjects
 from jobs.runtime.filter_validation import check_parameters, parse_minimum
 
 
@@ -42,6 +43,11 @@ class TableSpec:
     first: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
 
+#: The evidence for a class. `earlier_class` is that of the function's previous version, if it differs.
+_CLASS_BASIS = ("class_basis", "version", "earlier_class")
+#: The filters that take the name of a workload or a function.
+NAME_FILTERS = ("victim", "aggressor", "workload", "function")
+
 #: Keyed by the table's name in the URL path.
 TABLE_SPECS: Mapping[str, TableSpec] = {
     "functions": TableSpec(
@@ -49,7 +55,7 @@ TABLE_SPECS: Mapping[str, TableSpec] = {
         "List function profiles: interference class, resource usage classes and latency",
         (
             *("function", "dominant", "cpu", "memory", "network", "disk", "source"),
-            *("activations", "p50_ms", "p95_ms", "interference_class", "class_source", "cluster"),
+            *("activations", "p50_ms", "p95_ms", "interference_class", "class_source", *_CLASS_BASIS, "cluster"),
         ),
         {
             "cluster": "cluster",
@@ -72,11 +78,11 @@ TABLE_SPECS: Mapping[str, TableSpec] = {
         (
             *("workload", "dominant", "cpu", "memory", "network", "disk", "signal", "assessed", "reason"),
             *("interference_class", "slowdown_caused", "slowdown_suffered", "caused_through", "suffered_through"),
-            *("class_source", "class_reason", "noisy_probability", "sensitive_probability"),
+            *("class_source", "class_reason", "noisy_probability", "sensitive_probability", *_CLASS_BASIS),
             *FACTORS,
             *("replicas", "requests", "mean_latency_s", "window_s", "latency_source"),
             *("cpu_limit_slowdown", "own_load_slowdown"),
-            *("cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s", "cluster"),
+            *("cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s", "functions", "cluster"),
         ),
         {"cluster": "cluster", "workload": "workload", "dominant": "dominant", "class": "interference_class"},
         (("cluster", "ascending"), ("workload", "ascending")),
@@ -157,19 +163,61 @@ DECISION_SCHEMA = pa.schema(
 
 
 def read_function_profiles(snapshot: Snapshot) -> pa.Table:
-    """Return the snapshot's table of functions with the columns ``interference_class`` and ``class_source``."""
+    """Return the snapshot's table of functions under their own names, with the columns of their class."""
     defaults = {"interference_class": InterferenceClass.UNKNOWN.value, "class_source": ""}
-    summaries = iter_rows(snapshot["workload_summaries"], ("cluster", "workload", *defaults))
-    by_workload = {(row["cluster"], row["workload"]): row for row in summaries}
+    defaults |= dict.fromkeys(_CLASS_BASIS, "")
+    summaries = {
+        (row["cluster"], row["workload"]): row
+        for table in ("workload_summaries", "operations")
+        for row in iter_rows(snapshot[table], ("cluster", "workload", *defaults))
+    }
     functions = snapshot["functions"]
-    profiles = [
-        by_workload.get((row["cluster"], row["function"]), defaults)
-        for row in iter_rows(functions, ("cluster", "function"))
-    ]
-    for column, default in defaults.items():
-        values = [profile[column] or default for profile in profiles]
+    columns: dict[str, list[str]] = {name: [] for name in ("function", *defaults)}
+    for row in iter_rows(functions, ("cluster", "function")):
+        subjects = read_subjects(snapshot, row["cluster"])
+        name = row["function"]
+        columns["function"].append(subjects.to_function(name))
+        for column, default in defaults.items():
+            columns[column].append(summaries.get((row["cluster"], name), defaults)[column] or default)
+    functions = functions.drop_columns("function")
+    for column, values in columns.items():
         functions = functions.append_column(column, pa.array(values, pa.string()))
     return functions
+
+
+def _read_workloads(snapshot: Snapshot) -> pa.Table:
+    """Return the summaries with the column ``functions``, in which spaces separate the names."""
+    summaries = snapshot["workload_summaries"]
+    rows = iter_rows(summaries, ("cluster", "workload"))
+    names = [" ".join(read_subjects(snapshot, row["cluster"]).list_functions(row["workload"])) for row in rows]
+    return summaries.append_column("functions", pa.array(names, pa.string()))
+
+
+def _read_pairs(snapshot: Snapshot) -> pa.Table:
+    """Return the pairs, in which those of a workload's operations replace the one that stands for them."""
+    pairs, of_operations = snapshot["pairs"], snapshot["operation_pairs"]
+    for cluster in of_operations["cluster"].unique().to_pylist():
+        is_own = pc.field("cluster") == cluster
+        is_from_runs = is_own & pc.field("signal").is_null()
+        replaced = choose_pairs(of_operations.filter(is_own), read_subjects(snapshot, cluster))
+        pairs = pa.concat_tables([pairs.filter(~is_from_runs), drop_pairs(pairs.filter(is_from_runs), replaced)])
+    return pa.concat_tables([pairs, of_operations]) if len(of_operations) else pairs
+
+
+_READERS: Mapping[str, Callable[[Snapshot], pa.Table]] = {
+    "functions": read_function_profiles,
+    "workload_summaries": _read_workloads,
+    "pairs": _read_pairs,
+}
+
+
+def _list_related(snapshot: Snapshot, parameter: str, name: str) -> set[str]:
+    """Return the names that a filter selects: a workload includes its functions, and an operation its workload."""
+    names = {name}
+    for cluster in snapshot.clusters:
+        subjects = read_subjects(snapshot, cluster)
+        names.update(subjects.list_owners(name) if parameter == "workload" else subjects.list_functions(name))
+    return names
 
 
 def select_rows(spec: TableSpec, snapshot: Snapshot, filters: Mapping[str, str], *, wide: bool = False) -> pa.Table:
@@ -186,13 +234,15 @@ def select_rows(spec: TableSpec, snapshot: Snapshot, filters: Mapping[str, str],
     """
     check_parameters(filters, (*spec.filters, *spec.minimum_filters))
     filters = {**spec.default_filters, **filters}
-    table = read_function_profiles(snapshot) if spec.table == "functions" else snapshot[spec.table]
+    table = _READERS[spec.table](snapshot) if spec.table in _READERS else snapshot[spec.table]
 
     def matches(name: str) -> pa.ChunkedArray:
         if name in spec.minimum_filters:
             minimum = parse_minimum(name, filters[name])
             return pc.fill_null(pc.greater_equal(table[spec.minimum_filters[name]], minimum), False)
         values = expand_class(filters[name]) if name == "class" else (filters[name],)
+        if name in NAME_FILTERS:
+            values = tuple(_list_related(snapshot, name, filters[name]))
         return pc.is_in(pc.fill_null(table[spec.filters[name]].cast(pa.string()), ""), pa.array(values, pa.string()))
 
     if filters:

@@ -8,8 +8,9 @@ from typing import Final
 
 from diagnosis.findings.short_names import omit_kinds
 from diagnosis.problems.titles import format_share_change
+from featurestore.records.baseline import BaselineCheck
 from featurestore.records.causes import CAUSES
-from featurestore.records.finding_parts import BaselineCheck, LostTime
+from featurestore.records.finding_parts import LostTime
 from featurestore.records.findings import (
     Coverage,
     Dependency,
@@ -33,7 +34,7 @@ from pipeline.formats import (
     join_names,
     join_workloads,
 )
-from pipeline.inventory import TRUST_OPTION, TRUST_SETTING
+from pipeline.monitoring.inventory import TRUST_OPTION, TRUST_SETTING
 from pipeline.objects.workloads import is_batch
 from pipeline.times import format_period
 from pipeline.workload_names import NAME_IN_TEXT, replace_names
@@ -114,7 +115,9 @@ def describe_comparison(comparison: BaselineCheck) -> str:
 
 
 def format_cost(finding: Finding) -> str:
-    """Format the latency that a finding cost in the period or, if it rests on pressure, the waiting."""
+    """Format the latency that a finding cost in the period or, if it cost none, the waiting."""
+    if finding.harm.wait_s and not finding.request_s:
+        return format_waiting(finding.harm.wait_s)
     if isinstance(finding, NoisyNeighbour) and finding.signal != Signal.LATENCY and not finding.request_s:
         return format_waiting(finding.wait_s)
     return "-" if finding.request_s is None else format_lost(finding.request_s)
@@ -290,16 +293,3 @@ def describe_coverage(coverage: Coverage) -> str:
     if coverage.request_share is not None:
         text += f", which serve {format_share(coverage.request_share)} of the requests that have a metric"
     return f"{text}. {coverage.next_step}".strip()
-
-
-def format_ranks(ranks: Sequence[int]) -> str:
-    """Format ranks with ranges: "1-3, 5"."""
-    ranges = []
-    for first in sorted(ranks):
-        if first - 1 in ranks:
-            continue
-        last = first
-        while last + 1 in ranks:
-            last += 1
-        ranges.append(str(first) if first == last else f"{first}-{last}")
-    return ", ".join(ranges)

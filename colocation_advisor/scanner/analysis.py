@@ -34,7 +34,8 @@ from diagnosis.problems.namespace_filter import select_findings
 from featurestore.arrow_conversion import to_frame
 from featurestore.records.findings import Findings
 from featurestore.records.incidents import Incident
-from featurestore.store import loss_queries, queries, window_queries
+from featurestore.store.reads import window_queries
+from featurestore.store.tables import loss_queries, queries
 from interference.loss.attribution import KnownCause, list_causes
 from interference.loss.windows import measure_windows
 from interference.registry.slices import read_range

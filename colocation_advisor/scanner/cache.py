@@ -19,8 +19,10 @@ from colocation_advisor.scanner.connection import ClusterView
 from diagnosis.incidents.history.occurrences import select_period
 from featurestore.records.hourly_loss import DAY_S
 from featurestore.records.incidents import Incident
-from featurestore.store import collected_windows, damaged_files, incident_queries, ingest, migrations
-from featurestore.store.database import Store
+from featurestore.store.engine import damaged_files, migrations
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import collected_windows, incident_queries
+from featurestore.store.writes import ingest
 from jobs.history.incident_search import OVERLAP_S, IncidentSearch
 from jobs.history.window_collection import read_known_cluster
 from pipeline.collectors import workloads
@@ -30,7 +32,7 @@ from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.survey import QueryOptions, Survey, choose_window_length
 from pipeline.errors import CorruptFileError
-from pipeline.inventory import SeenMetrics
+from pipeline.monitoring.inventory import SeenMetrics
 from pipeline.node_timeline import ExitReport
 from pipeline.objects.workloads import map_guesses_to_owners
 from pipeline.records import Batch, LatencySource

@@ -17,8 +17,8 @@ from colocation_advisor.scanner.kept_scan import discard_scan
 from colocation_advisor.scanner.notes import list_notes
 from colocation_advisor.scanner.options import ScanSettings, parse_headers, validate_options
 from featurestore.records.incidents import Incident
-from featurestore.store import collected_windows
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import collected_windows
 from jobs.assessment import ReadHeldPeak, ReadThrottling
 from jobs.history.window_collection import SCRAPE_DELAY
 from pipeline.collectors import memory_peaks
@@ -27,7 +27,7 @@ from pipeline.collectors.windows.counters import to_datetime
 from pipeline.collectors.windows.survey import QueryOptions, Survey, read_own_cluster, survey_server
 from pipeline.errors import BadInput, SourceError
 from pipeline.formats import format_duration, join_names
-from pipeline.inventory import TRUST_OPTION, Inventory, take_inventory
+from pipeline.monitoring.inventory import TRUST_OPTION, Inventory, take_inventory
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import Period
 from pipeline.source_interfaces import MetricsSource

@@ -23,8 +23,8 @@ from colocation_advisor.scanner.result import ScanResult
 from diagnosis.problems.published import read_plan
 from featurestore.records.findings import Findings
 from featurestore.snapshot import TABLES, Snapshot, empty_snapshot
-from featurestore.store.database import Store
-from featurestore.store.window_queries import count_windows
+from featurestore.store.engine.database import Store
+from featurestore.store.reads.window_queries import count_windows
 from interference.registry.snapshot_file import load_snapshot, write_snapshot
 from pipeline.clients.kubeconfig import list_login_files
 from pipeline.collectors.windows.survey import count_series

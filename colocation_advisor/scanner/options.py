@@ -11,7 +11,7 @@ from pipeline.clients.http_helpers import CloudAuth, is_header_safe, parse_base_
 from pipeline.collectors.windows.survey import QueryOptions
 from pipeline.errors import BadInput
 from pipeline.file_io import read_text
-from pipeline.latency_families import define_family
+from pipeline.monitoring.latency_families import define_family
 
 MAX_DAYS: Final = 366
 

@@ -8,14 +8,15 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from featurestore.records.finding_parts import Action, ActionKind, Change
+from colocation_advisor.scanner.checksum_comments import add_checksum, is_edited
+from featurestore.records.actions import Action, ActionKind, Change
 from featurestore.records.findings import (
     Findings,
 )
 from featurestore.records.hourly_loss import EVENTS
 from jobs.runtime.json_conversion import escape_unprintable, to_jsonable
 from pipeline.errors import BadInput
-from pipeline.file_io import atomic_write
+from pipeline.file_io import atomic_write, read_text
 from pipeline.yaml_output import dump_yaml
 from remedies.delivery.helm_values import merge_values
 
@@ -56,6 +57,8 @@ CSV_COLUMNS: Final = (
 )
 _MAX_STEM_LENGTH: Final = 160
 _COMMENT_WIDTH: Final = 116
+#: The comments with which every patch file begins.
+_PATCH_HEADER: Final = re.compile(r"(#.*\n)+# Managed by: .*\n(#.*\n)*# Fallback: ")
 _NOT_HELM_VALUES: Final = "This is a Kustomize patch. As a values file for Helm, it changes nothing."
 
 
@@ -94,7 +97,7 @@ def write_patches(findings: Findings, directory: Path) -> WrittenPatches:
     """Write each patch of the plan atomically, under the rank of its action. Other files are left as they are.
 
     Raises:
-        BadInput: If the directory or a file cannot be written.
+        BadInput: If the directory or a file cannot be written, or another file has the name of a patch.
     """
     _create_directory(directory)
     written = WrittenPatches([], [])
@@ -132,7 +135,9 @@ def _write_changes(findings: Findings, action: Action, changes: Sequence[Change]
     def write(name: str, described: Sequence[Change], usage: Sequence[str], content: object) -> Path:
         path = directory / f"{action.rank}-{name}"
         header = _format_comments([*describe_changes(findings, action, described), *usage])
-        _write(path, header + dump_yaml(to_jsonable(content)))
+        if os.path.lexists(path) and not _is_unchanged_patch(path):
+            raise BadInput(f"{path}: exists, and is no patch of a scan or has been edited; move it away")
+        _write(path, add_checksum(header, dump_yaml(to_jsonable(content))))
         return path
 
     values: dict[str, object] = {}
@@ -151,6 +156,13 @@ def _write_changes(findings: Findings, action: Action, changes: Sequence[Change]
         if change.patch is not None:
             usage = ["", _NOT_HELM_VALUES] if change.helm else []
             yield write(patch_file_name(change.target), [change], usage, change.patch)
+
+
+def _is_unchanged_patch(path: Path) -> bool:
+    if path.is_symlink() or not path.is_file():
+        return False
+    text = read_text(path)
+    return _PATCH_HEADER.match(text) is not None and not is_edited(text)
 
 
 def _format_comments(lines: Sequence[str]) -> str:

@@ -22,8 +22,8 @@ from diagnosis.problems.range_details import choose_reference
 from featurestore.arrow_conversion import to_frame
 from featurestore.records.findings import Coverage, Findings
 from featurestore.records.incidents import Incident
-from featurestore.store.database import Store
-from featurestore.store.window_queries import read_workloads
+from featurestore.store.engine.database import Store
+from featurestore.store.reads.window_queries import read_workloads
 from pipeline.errors import BadInput
 from pipeline.function_names import is_function, is_same_in_pod_names
 from pipeline.objects.workloads import guess_workload

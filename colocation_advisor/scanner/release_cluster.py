@@ -15,8 +15,8 @@ from colocation_advisor.scanner.options import ScanSettings, validate_options
 from colocation_advisor.scanner.result import ScanResult
 from diagnosis.problems.published import encode_plan
 from featurestore.snapshot import TABLES, empty_snapshot
-from featurestore.store.window_queries import read_windows
-from featurestore.store.workload_peaks import measure_peaks
+from featurestore.store.reads.window_queries import read_windows
+from featurestore.store.reads.workload_peaks import measure_peaks
 from pipeline.collectors.cluster_state import read_release_state
 from pipeline.errors import BadInput, ColocationError
 from pipeline.objects.cluster_state import ClusterState

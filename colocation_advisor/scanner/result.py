@@ -42,6 +42,6 @@ class ScanResult:
 
     def to_html(self) -> str:
         """Render the self-contained report."""
-        from colocation_advisor.report.html import render_report
+        from colocation_advisor.report.render.html import render_report
 
         return render_report(self.findings, self.plots, self.source, self.node_map, self.loss)

@@ -39,7 +39,7 @@ _MAX_CACHED: Final = 1024
 #: Anyone can cause a review, so reviews have their own threads and a short queue.
 _THREADS = 4
 _MAX_WAITING = 128
-_MAX_WAIT_S: Final = 10.0
+_MAX_WAIT_S: Final = 4.0
 _MAX_TOKEN_BYTES: Final = 16 * 1024
 
 

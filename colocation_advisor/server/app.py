@@ -10,7 +10,7 @@ from litestar.exceptions import HTTPException
 from litestar.handlers import BaseRouteHandler, HTTPRouteHandler
 from litestar.openapi import ResponseSpec
 
-from colocation_advisor.report.markup import to_html
+from colocation_advisor.report.render.markup import to_html
 from colocation_advisor.server.api import session
 from colocation_advisor.server.auth import WEBHOOK_PATH, AuthMiddleware, AuthPolicy
 from colocation_advisor.server.middleware import RequestIdMiddleware, add_version_prefix

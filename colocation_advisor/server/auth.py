@@ -1,5 +1,6 @@
 """Authentication with bearer tokens, session cookies and client certificates."""
 
+import asyncio
 import hmac
 import re
 import secrets
@@ -14,6 +15,7 @@ import structlog
 from pydantic import SecretStr
 
 from colocation_advisor.server.access_review import AUDIENCE, Access, AccessReviewer, Right
+from colocation_advisor.server.ended_sessions import EndedSessions, Session
 from colocation_advisor.server.session_cookie import decrypt_token
 from jobs.config import ServeSettings
 from jobs.runtime.digest_headers import REPLICATION_PREFIX
@@ -32,11 +34,13 @@ SESSION_COOKIE: Final = "colocate_session"
 GRANTED_NAMESPACE: Final = "granted_namespace"
 USER: Final = "user_name"
 NAMESPACE_PAGES: Final = ("overview", "problem", "workloads", "workload", "pair", "nodes", "node")
-#: All that a RoleBinding grants. These routes read their data through `colocation_advisor.server.selection`.
+#: What a RoleBinding grants. These routes read their data through `colocation_advisor.server.selection`.
 NAMESPACE_PATHS: Final = frozenset(
     ["/v1/findings", "/v1/workloads", "/v1/functions", "/v1/interference"]
     + [f"/v1/pages/{page}" for page in NAMESPACE_PAGES]
 )
+#: A RoleBinding also grants the query by name, which hides foreign workloads itself.
+NAMESPACE_PREFIX: Final = "/v1/recommendations/"
 
 _REJECTIONS: Final = {
     HTTPStatus.UNAUTHORIZED: "a bearer token or client certificate is required",
@@ -56,6 +60,10 @@ _log = structlog.get_logger(__name__)
 def is_public(path: str) -> bool:
     """Return whether a path needs no credentials. This holds for the probes and the web UI's static files."""
     return path in ("/healthz", "/readyz", "/") or path.startswith(("/page/", "/ui/"))
+
+
+def _is_open_to_teams(path: str) -> bool:
+    return path in NAMESPACE_PATHS or path.startswith(NAMESPACE_PREFIX)
 
 
 def _required_right(scope: Scope) -> Right:
@@ -133,6 +141,7 @@ class AuthPolicy:
             scheduler extender. If no token is accepted, it is required and sufficient for all other paths too.
         client_names: If not empty, a certificate counts only if it has one of these names.
         open_admission: Whether the webhook is public.
+        ended_sessions: The sessions whose cookies no longer count.
     """
 
     token: Token = field(default_factory=Token)
@@ -142,9 +151,12 @@ class AuthPolicy:
     client_ca: bool = False
     client_names: frozenset[str] = frozenset()
     open_admission: bool = False
+    ended_sessions: EndedSessions = field(default_factory=EndedSessions)
 
     @classmethod
-    def from_settings(cls, settings: ServeSettings, connect: Callable[[], KubernetesApi]) -> AuthPolicy:
+    def from_settings(
+        cls, settings: ServeSettings, connect: Callable[[], KubernetesApi], ended_sessions: EndedSessions
+    ) -> AuthPolicy:
         """Create the policy, or raise `BadInput` if a token file or the API server's credentials are unusable."""
         return cls(
             token=Token(_reveal(settings.token), settings.token_file),
@@ -154,6 +166,7 @@ class AuthPolicy:
             client_ca=settings.client_ca is not None,
             client_names=frozenset(settings.client_names),
             open_admission=settings.open_admission,
+            ended_sessions=ended_sessions,
         )
 
     def refresh(self) -> None:
@@ -179,20 +192,25 @@ class AuthPolicy:
         cookie = read_session_cookie(scope)
         if cookie and not token and right == "read":
             token = decrypt_token(cookie, self.session_secret)
+            if token and await self._has_ended(cookie):
+                token = b""
         is_of_session = scope["path"] == SESSION_PATH and scope["method"] in ("POST", "DELETE")
-        signs_out = is_of_session and scope["method"] == "DELETE" and bool(cookie)
+        signs_out = is_of_session and scope["method"] == "DELETE"  # Another tab may have deleted the cookie.
         if signs_out or self._allows(scope, token):
             return Access(HTTPStatus.OK)
         if self.reviewer is None or not token:
             return Access(HTTPStatus.UNAUTHORIZED)
         namespace = None
-        if scope["path"] in NAMESPACE_PATHS:
+        if _is_open_to_teams(scope["path"]):
             namespace = dict(parse_qsl(scope["query_string"].decode("latin-1"))).get("namespace", "")
         peer, *_ = scope.get("client") or [""]
         access = await self.reviewer.check(token, right, namespace, peer)
         if is_of_session and access.status is HTTPStatus.FORBIDDEN:  # Signing in grants nothing by itself.
             return Access(HTTPStatus.OK)
         return access
+
+    async def _has_ended(self, cookie: bytes) -> bool:
+        return await asyncio.to_thread(lambda: Session.from_cookie(cookie) in self.ended_sessions)
 
     def _allows(self, scope: Scope, token: bytes) -> bool:
         path = scope["path"]
@@ -233,13 +251,13 @@ class AuthMiddleware:
             self._on_unauthorized()
             status = access.status
             detail = _REJECTIONS[status].format(role=_ROLES[_required_right(scope)])
-            if status is HTTPStatus.FORBIDDEN and scope["path"] in NAMESPACE_PATHS:
+            if status is HTTPStatus.FORBIDDEN and _is_open_to_teams(scope["path"]):
                 detail += ", or select a namespace in which a RoleBinding grants it (?namespace=NAME)"
             if status is HTTPStatus.UNAUTHORIZED:
                 if self._policy.reviewer and _read_presented_token(scope):
                     detail = _INVALID_TOKEN
                 elif read_session_cookie(scope):
-                    detail = "the session has expired or is not valid here; sign in again"
+                    detail = "the session has ended, has expired or is not valid here; sign in again"
             challenge = {"WWW-Authenticate": "Bearer"} if self._policy.accepts_tokens else {}
             await problem_response(status.value, detail, challenge)(scope, receive, send)
 

@@ -10,13 +10,13 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 import structlog
 import uvicorn
@@ -39,10 +39,12 @@ from colocation_advisor.server.api import host_constraints as hosts_api
 from colocation_advisor.server.api import trials as trial_api
 from colocation_advisor.server.app import create_app
 from colocation_advisor.server.auth import AuthPolicy
+from colocation_advisor.server.ended_sessions import EndedSessions
 from colocation_advisor.server.metrics.exposition import MetricsExporter
 from colocation_advisor.server.schemas import RecommendationRequest
 from colocation_advisor.server.state.assumed_pods import AssumedPods, PendingPodTracker
 from colocation_advisor.server.state.cluster_cache import ClusterCache
+from colocation_advisor.server.state.refusals import RefusalTracker
 from colocation_advisor.server.state.snapshot_loader import StateLoader, get_load_stats, get_readiness
 from colocation_advisor.server.state.view_updater import ViewUpdater
 from colocation_advisor.server.ui import routes as ui_routes
@@ -53,7 +55,7 @@ from colocation_advisor.server.webhook.decision_log import STORE_TIMEOUT, Decisi
 from colocation_advisor.server.webhook.handler import AdmissionHandler
 from featurestore.records.trials import TrialStatus
 from featurestore.snapshot import Snapshot
-from featurestore.store.control_store import ControlStore
+from featurestore.store.engine.control_store import ControlStore
 from jobs.config import DiskSettings, KubernetesSettings, Settings, client_factories, cluster_names, load_settings
 from jobs.disks.inventory_cache import DiskCache
 from jobs.disks.planning_service import DiskPlanner
@@ -122,17 +124,16 @@ class Worker:
         policy = client_factories.build_policy(settings, served.name)
         counters = ServerCounters()
         connect = partial(client_factories.connect_cluster, settings, served.name)
-        self._auth = AuthPolicy.from_settings(settings.serve, partial(connect, _REVIEW_TIMEOUT))
+        ended_sessions = EndedSessions(ControlStore(settings.store.control), settings.replica)
+        self._auth = AuthPolicy.from_settings(settings.serve, partial(connect, _REVIEW_TIMEOUT), ended_sessions)
         self._tls = create_tls_context(settings.serve)
 
         # Inputs that change between snapshots.
         kubernetes = next((cluster.kubernetes for cluster in settings.clusters if cluster.name == served.name), None)
         self.assumed_pods = AssumedPods()
-        self.cluster_cache = _watch_cluster(
-            kubernetes,
-            PendingPodTracker(self.assumed_pods, policy, self._function_of),
-            watches_quotas=bool(policy.across_namespaces),
-        )
+        self.refusals = RefusalTracker(policy, self._would_show)
+        pending_pods = PendingPodTracker(self.assumed_pods, policy, self._function_of)
+        self.cluster_cache = _watch_cluster(kubernetes, pending_pods, self.refusals)
         self.disk_cache = _watch_disks(kubernetes, served.name) if settings.disks.live else None
         self._intents = IntentWatcher(settings.store.control, lambda: self.state.cluster)
         self.trials = TrialWatcher(settings.store.control)
@@ -157,6 +158,7 @@ class Worker:
             get_load_status=partial(get_load_stats, self.state),
             get_watches=self._watch_statuses,
             get_trials=self._trial_statuses,
+            get_refusals=self.refusals.list_paused,
         )
         self.state.on_reload(self._metrics.update_snapshot)
         self.state.on_reload((self._disk_planner if self.disk_cache is None else self.disk_cache).on_snapshot)
@@ -173,7 +175,7 @@ class Worker:
             volumes=None if self.disk_cache is None else self._disk_planner.volumes,
             served=served,
         )
-        decider = Decider(advisor, self.assumed_pods)
+        decider = Decider(advisor, self.assumed_pods, self.refusals)
         self._decision_log = DecisionLog(settings.store)
         self.decision_queue = DecisionQueue(
             self._decision_log.append, counters.record_dropped, self._namespace_exists
@@ -235,10 +237,11 @@ class Worker:
             get_trials=self._trial_statuses,
             decisions=decisions.DecisionReader(self._decision_log, self.decision_queue),
             explain=partial(explain, settings, timeout=STORE_TIMEOUT),
+            get_refusals=self.refusals.list_paused,
         )
         starting_until = 0.0 if settings.replica.writer is None else time.monotonic() + _FIRST_SNAPSHOT_TIMEOUT_S
         return [
-            recommendations.create_router(partial(self._recommend, advisor)),
+            recommendations.create_router(partial(self._recommend, advisor), advisor.recommend_by_name),
             tables.create_router(self._snapshot, clusters, self._directory, settings),
             decisions.create_router(backend.decisions, self._snapshot, clusters),
             sources.create_router(backend.get_sources),
@@ -285,6 +288,9 @@ class Worker:
     def _function_of(self, pod: Pod) -> str:
         return self.state.current.view.snapshot.resolver.function_of(pod)
 
+    def _would_show(self, namespace: str, pod: Mapping[str, Any]) -> bool:
+        return self.cluster_cache is not None and self.cluster_cache.would_show(namespace, pod)
+
     def _namespace_exists(self, name: str) -> bool:
         return self.cluster_cache is None or self.cluster_cache.may_have_namespace(name)
 
@@ -328,16 +334,20 @@ def _connect(settings: KubernetesSettings | None) -> KubernetesClient | None:
 
 
 def _watch_cluster(
-    settings: KubernetesSettings | None, pending_pods: PendingPodTracker, *, watches_quotas: bool
+    settings: KubernetesSettings | None, pending_pods: PendingPodTracker, refusals: RefusalTracker
 ) -> ClusterCache | None:
     if settings is None or (client := _connect(settings)) is None:
         return None
+
+    def on_pod(pod: Pod, exists: bool) -> None:
+        pending_pods(pod, exists)
+        refusals(pod, exists)
+
     return ClusterCache(
         client,
-        annotations=pending_pods.annotations,
+        annotations=(*pending_pods.annotations, refusals.annotation),
         node=partial(parse_node, bandwidth_label=settings.bandwidth_label, disk_label=settings.disk_label),
-        on_pod=pending_pods,
-        watches_quotas=watches_quotas,
+        on_pod=on_pod,
     )
 
 

@@ -48,7 +48,7 @@ def build_openapi(routes: Sequence[ControllerRouterHandler]) -> _Json:
             _add_responses(operation, options[operation["operationId"]], schemas)
             # Litestar lists path parameters in random order. Query parameters keep their order and come first.
             operation.get("parameters", []).sort(key=lambda parameter: path.find(f"{{{parameter['name']}}}"))
-            if is_public(path):
+            if is_public(path) or operation["operationId"] == "sign_out":
                 operation["security"] = []
     document["components"]["schemas"] = schemas.components
     return document
@@ -71,12 +71,13 @@ def _add_responses(operation: _Json, options: _Json, schemas: _MsgspecSchemas) -
         success["content"] = {"application/json": {"schema": schemas.describe(response_type)}}
     if any(parameter["name"] == "format" for parameter in operation.get("parameters", ())):
         success["content"]["text/csv"] = {"schema": {"type": "string"}}
-    problem = {
-        "description": "A problem document",
-        "content": {PROBLEM_MEDIA_TYPE: {"schema": schemas.describe(ProblemDetails)}},
+    content = {PROBLEM_MEDIA_TYPE: {"schema": schemas.describe(ProblemDetails)}}
+    problems = options.get("problems", ())
+    meanings = problems if isinstance(problems, dict) else {}
+    operation["responses"] = {status: success} | {
+        str(error): {"description": meanings.get(error, "A problem document"), "content": content}
+        for error in (*problems, "default")
     }
-    errors = [*map(str, options.get("problems", ())), "default"]
-    operation["responses"] = {status: success, **dict.fromkeys(errors, problem)}
 
 
 @dataclass

@@ -28,6 +28,11 @@ def decrypt_token(cookie: bytes, secret: bytes) -> bytes:
     return token if is_unaltered else b""
 
 
+def read_creation_time(cookie: bytes) -> int:
+    """Return when a cookie that `decrypt_token` accepts was made, in epoch seconds."""
+    return int.from_bytes(urlsafe_b64decode(cookie)[1:9])
+
+
 def _create_cipher(secret: bytes) -> Fernet:
     key = HKDF(SHA256(), length=32, salt=None, info=b"colocation-advisor session").derive(secret)
     return Fernet(urlsafe_b64encode(key))

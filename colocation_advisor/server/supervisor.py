@@ -1,26 +1,30 @@
 """Entry point of ``colocate serve``.
 
-The supervisor opens the listening socket, starts the worker and restarts it if it exits. It runs collection and
-training as child processes, and writes decisions and watched changes to the store. A replica (`replica.writer`) has
-no store: it fetches the writer's snapshot and forwards its decisions instead.
+The supervisor opens the listening socket, starts the worker and restarts it if it exits. It does the same for the
+receiver of traces. It runs collection and training as child processes, and writes decisions and watched changes to
+the store. A replica (`replica.writer`) has no store: it fetches the writer's snapshot and forwards its decisions.
 """
 
 import contextlib
 import os
 import shutil
+import socket
 import tempfile
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 
 import structlog
 
-from featurestore.store import decision_spool, decisions, gaps, queries
-from featurestore.store.control_store import ControlStore
-from featurestore.store.database import Store
+from featurestore.store.engine.control_store import ControlStore
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import decisions, queries
+from featurestore.store.writes import decision_spool, gaps
 from jobs.config import Settings, served_cluster_name
 from jobs.history.damaged_files import find_kept_files
+from jobs.history.size_limit import estimate_capacity
 from jobs.replica_sync import SYNC_INTERVAL_S, Replica
 from jobs.runtime import listen_socket, logs, status_files
 from jobs.runtime.periodic import PeriodicTask
@@ -42,6 +46,8 @@ _log = structlog.get_logger(__name__)
 _POLL_INTERVAL_S = 0.2
 _FLUSH_INTERVAL_S = 10.0
 _OUTCOME_INTERVAL_S = 30.0
+#: The estimate reads the layout of the largest tables, and changes slowly.
+_CAPACITY_INTERVAL = timedelta(minutes=15)
 
 #: Maximum wait for the store when reading outcomes. A failed read is retried in the next interval.
 _STORE_TIMEOUT = timedelta(seconds=3)
@@ -63,13 +69,15 @@ def serve(settings: Settings, config_path: Path | None, *, schedule: bool) -> in
     create_tls_context(settings.serve)
     collects = schedule and settings.replica.writer is None
     jobs = plan_jobs(settings, config_path) if collects and settings.schedule.built_in else []
+    receives = settings.replica.writer is None and any(cluster.receives_traces for cluster in settings.clusters)
     with (
         listen_socket.bind_socket(settings.serve) as sock,
+        listen_socket.bind_traces_socket(settings.serve) if receives else contextlib.nullcontext() as traces_socket,
         # Files that are still being written must not make the shutdown fail.
         tempfile.TemporaryDirectory(prefix=f"colocate-serve-{os.getpid()}-", ignore_cleanup_errors=True) as name,
     ):
         supervisor = _Supervisor(settings, config_path, jobs, sock.fileno(), Path(name), watch=collects)
-        return supervisor.run(sock.getsockname())
+        return supervisor.run(sock.getsockname(), traces_socket)
 
 
 class _Supervisor:
@@ -83,7 +91,7 @@ class _Supervisor:
         *,
         watch: bool,
     ) -> None:
-        self._config_path = config_path
+        self._config_option = ("--config", str(config_path)) if config_path is not None else ()
         self._descriptor = descriptor
         self._directory = directory
         self._stopping = ShutdownEvent()
@@ -97,6 +105,7 @@ class _Supervisor:
             if watch
             else None
         )
+        self._next_capacity = datetime.now(UTC)
         self._regions: RegionServices | None = None
         self._republisher: Republisher | None = None
         if settings.replica.writer is None:
@@ -109,10 +118,13 @@ class _Supervisor:
             self._flusher = PeriodicTask("decisions", SYNC_INTERVAL_S, replica.forward_decisions, run_on_close=True)
             self._refresher = PeriodicTask("snapshot", SYNC_INTERVAL_S, replica.fetch)
 
-    def run(self, address: tuple[object, ...]) -> int:
+    def run(self, address: tuple[object, ...], traces_socket: socket.socket | None) -> int:
         install_shutdown_handlers(self._stopping.set)
         _log.info("listening", host=address[0], port=address[1])
-        worker = WorkerProcess(self._start_worker, self._status_writer.worker_restarted)
+        workers = [WorkerProcess(self._start_worker, self._status_writer.worker_restarted)]
+        if traces_socket is not None:
+            _log.info("receiving traces", port=traces_socket.getsockname()[1])
+            workers.append(WorkerProcess(partial(self._start_receiver, traces_socket.fileno()), lambda: None))
         code: int | None = None
         try:
             self._flusher.start()
@@ -126,15 +138,15 @@ class _Supervisor:
             if self._regions is not None:
                 self._regions.start()
             while not self._stopping.wait(_POLL_INTERVAL_S) and code is None:
-                code = worker.poll()
+                code = next(filter(None, [worker.poll() for worker in workers]), None)
         finally:
             _log.info("shutting down")
-            self._close(worker)
+            self._close(workers)
         return code or 0
 
-    def _close(self, worker: WorkerProcess) -> None:
+    def _close(self, workers: Sequence[WorkerProcess]) -> None:
         """Stop all components concurrently to meet the shutdown deadline, then flush the last decisions."""
-        parts: list[Callable[[], None]] = [self._refresher.close, worker.stop]
+        parts: list[Callable[[], None]] = [self._refresher.close, *(worker.stop for worker in workers)]
         if self._republisher is not None:
             parts.append(self._republisher.close)
         if self._regions is not None:
@@ -150,9 +162,12 @@ class _Supervisor:
             future.result()
 
     def _start_worker(self) -> processes.Process:
-        config = ("--config", str(self._config_path)) if self._config_path is not None else ()
-        arguments = ("--descriptor", str(self._descriptor), "--directory", str(self._directory))
-        return processes.start_child("colocation_advisor.server.main", (*config, *arguments), (self._descriptor,))
+        arguments = (*self._config_option, "--descriptor", str(self._descriptor), "--directory", str(self._directory))
+        return processes.start_child("colocation_advisor.server.main", arguments, (self._descriptor,))
+
+    def _start_receiver(self, descriptor: int) -> processes.Process:
+        arguments = (*self._config_option, "--descriptor", str(descriptor))
+        return processes.start_child("colocation_advisor.server.trace_receiver", arguments, (descriptor,), quiet=True)
 
     def _report_source_health(self) -> None:
         """Publish source health right after a collection, without waiting for the next snapshot."""
@@ -192,6 +207,18 @@ class _Supervisor:
         self._status_writer.set_source_health(health_from_table(health))  # Another process may have collected.
         self._status_writer.set_gaps(missing)
         self._status_writer.set_outcomes([status_files.OutcomeStatus(**row) for row in outcomes.to_pylist()])
+        self._report_capacity()
+
+    def _report_capacity(self) -> None:
+        now = datetime.now(UTC)
+        if now < self._next_capacity or (max_bytes := self._files.resolve_max_size()) is None:
+            return
+        seconds = Store(self._store.path, _STORE_TIMEOUT).read(lambda con: estimate_capacity(con, max_bytes, now))
+        if seconds is None:
+            self._status_writer.set_run_capacity(None)
+            return
+        self._status_writer.set_run_capacity(status_files.RunCapacity(seconds, self._files.retention.total_seconds()))
+        self._next_capacity = now + _CAPACITY_INTERVAL
 
     def _flush_decisions(self) -> None:
         try:

@@ -117,6 +117,13 @@ groups:
     annotations:
       summary: "Only {{ $value | humanizePercentage }} of the store's disk is free"
       description: "On a full disk, collection and training fail. Enlarge the volume, or delete other files from it."
+  - alert: ColocationStoreTooSmall
+    expr: min(colocation_store_run_capacity_seconds{job=~".*"}) < min(colocation_store_retention_seconds{job=~".*"})
+    for: 1h
+    labels: {severity: warning}
+    annotations:
+      summary: "Only {{ $value | humanizeDuration }} of runs will fit into the store"
+      description: "Older runs expire early, after the model has learned from them. Enlarge the volume or store.max_size, or shorten store.retention."
   - alert: ColocationStoreDamaged
     expr: max by (kind) (colocation_store_damaged_files{job=~".*"}) > 0
     labels: {severity: warning}
@@ -158,6 +165,12 @@ groups:
     annotations:
       summary: "{{ $value | humanizePercentage }} of pods are admitted unchanged after an error"
       description: "See colocation_webhook_errors_total for the causes, and the server log for details."
+  - alert: ColocationTermsRefused
+    expr: max by (pod_namespace) (colocation_terms_refused{job=~".*"}) > 0
+    labels: {severity: warning}
+    annotations:
+      summary: "A policy refuses the advisor's terms in the namespace {{ $labels.pod_namespace }}"
+      description: "Its pods get no learned terms for an hour. Allow preferred affinity, or set the namespace to declared."
   - alert: ColocationWebhookSlow
     expr: colocation:webhook_duration_seconds:p99_5m{job=""} > 1
     for: 5m

@@ -165,6 +165,20 @@ tests:
   alert_rule_test:
   - {alertname: ColocationWebhookFailingOpen, eval_time: 18m, exp_alerts: []}
   - {alertname: ColocationWebhookFailingOpen, eval_time: 38m, exp_alerts: []}
+- name: two replicas that pause one namespace give one alert
+  interval: 1m
+  input_series:
+  - {series: 'colocation_terms_refused{pod_namespace="shop", instance="a"}', values: '1x5 stale'}
+  - {series: 'colocation_terms_refused{pod_namespace="shop", instance="b"}', values: '1x5 stale'}
+  alert_rule_test:
+  - alertname: ColocationTermsRefused
+    eval_time: 3m
+    exp_alerts:
+    - exp_labels: {severity: warning, pod_namespace: shop}
+      exp_annotations:
+        summary: "A policy refuses the advisor's terms in the namespace shop"
+        description: "Its pods get no learned terms for an hour. Allow preferred affinity, or set the namespace to declared."
+  - {alertname: ColocationTermsRefused, eval_time: 8m, exp_alerts: []}
 - name: a slow webhook, and one that is not
   interval: 1m
   input_series:
@@ -305,6 +319,20 @@ tests:
       exp_annotations:
         summary: "Only 8% of the store's disk is free"
         description: "On a full disk, collection and training fail. Enlarge the volume, or delete other files from it."
+- name: a store that holds 30 days of runs, and then only 3
+  interval: 1m
+  input_series:
+  - {series: colocation_store_run_capacity_seconds, values: '2592000x69 259200x70'}
+  - {series: colocation_store_retention_seconds, values: '2592000x140'}
+  alert_rule_test:
+  - {alertname: ColocationStoreTooSmall, eval_time: 100m, exp_alerts: []}
+  - alertname: ColocationStoreTooSmall
+    eval_time: 135m
+    exp_alerts:
+    - exp_labels: {severity: warning}
+      exp_annotations:
+        summary: "Only 3d 0h 0m 0s of runs will fit into the store"
+        description: "Older runs expire early, after the model has learned from them. Enlarge the volume or store.max_size, or shorten store.retention."
 - name: a damaged file until it is deleted, and a database until it is restored
   interval: 1m
   input_series:

@@ -69,7 +69,9 @@ persistence:
   existingClaim: ""
 
 traces:
-  # The claim of a volume to which an OpenTelemetry Collector writes traces; see docs/how-to/traces.md.
+  # Receive OpenTelemetry spans by OTLP/HTTP on port 4318 of the writer's Service; see docs/how-to/traces.md.
+  receive: false
+  # Or the claim of a volume to which a Collector writes them. It must be ReadWriteMany, unless both pods share a node.
   existingClaim: ""
 
 # Number of webhook replicas. There is always one writer.
@@ -139,7 +141,7 @@ aggregateViewerRole: false
 schedule: builtIn
 
 networkPolicies: true
-# If not empty, only these NetworkPolicy peers can reach the webhook and the API. List the API server and Prometheus.
+# If not empty, only these NetworkPolicy peers can reach the webhook and the API. List the API server, Prometheus and any sender of traces.
 allowedClients: []
 #  - ipBlock: {cidr: 10.0.0.0/28}
 #  - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}

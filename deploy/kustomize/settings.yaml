@@ -46,6 +46,7 @@ data:
       tls_key = "/etc/colocate/tls/tls.key"
 
     [store]
+      max_size = "80%"
       path = "/var/lib/colocate/colocation.duckdb"
 
     [streams]

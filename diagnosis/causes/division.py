@@ -2,7 +2,7 @@
 
 Causes multiply each other, so each has a *size*, the logarithm of the factor by which it slows a request down. The
 causes together explain a slowdown of up to `QUEUEING` times their size, and share it in proportion to their sizes.
-The rest is unexplained.
+Of the rest, added CPU time explains the workload's own work. What then remains is unexplained.
 
 Sizes come from the workload's measured conditions, and from the *estimates* of incidents, fits and slow revisions.
 Only the part of an estimate that exceeds its usual level counts: a steady cost explains no rise.
@@ -273,7 +273,7 @@ class Causes:
             # The revisions were compared only at first. The CPU time that the node leaves unexplained shows a leak.
             work = size_by_addition(requests * self.conditions.estimate_work_delay(usual_request_s))
             sizes[rollout] = np.maximum(sizes[rollout], (work - QUEUEING * sizes[node]) * (sizes[rollout] > 0))
-        if is_whole and traffic.has_own_latency:
+        if is_whole and traffic.has_pod_latency:
             left = size_by_addition(delay_s) - QUEUEING * sum(sizes.values())
             sizes[self._identify(Cause.OWN_LOAD)] = self._size_own_load(left)
         total = np.sum(list(sizes.values()), axis=0)
@@ -282,7 +282,16 @@ class Causes:
         parts = {subject: explained_s * share_of(size, total) for subject, size in sizes.items()}
         parts |= self._name_node_causes(parts[node], of_node)
         self._move_lost_replicas(parts)
-        parts[self._identify(Cause.UNEXPLAINED)] = delay_s - explained_s
+        rest_s = delay_s - explained_s
+        if is_whole and rest_s.any():
+            # Neighbours raise the CPU time too, so it explains nothing while a known one is at work.
+            is_alone = self._traffic.clock.extend(sum(of_node.values(), zeros)) == 0
+            work = size_by_addition(requests * self.conditions.measure_added_work()) - QUEUEING * total
+            work_s = np.clip((usual_s + explained_s) * np.expm1(QUEUEING * work), 0.0, rest_s) * is_alone
+            is_most = 2 * sum_runs(work_s, traffic.has_risen) > sum_runs(rest_s, traffic.has_risen)
+            parts[self._identify(Cause.OWN_WORK)] = work_s * is_most
+            rest_s = rest_s - work_s * is_most
+        parts[self._identify(Cause.UNEXPLAINED)] = rest_s
         return {subject: part_s for subject, part_s in parts.items() if part_s.any()}
 
     def _size_own_load(self, left: Floats) -> Floats:

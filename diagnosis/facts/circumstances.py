@@ -19,7 +19,7 @@ import scipy
 from msgspec.structs import replace
 
 from diagnosis.facts.conditions import Conditions, NodeTraits
-from diagnosis.harm.traffic import Measurements
+from diagnosis.harm.traffic import Measurements, add_runs
 from featurestore import microseconds
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.arrow_conversion import (
@@ -49,6 +49,7 @@ from featurestore.records.findings import (
     OtherCause,
     OvercommittedNode,
     OwnLoad,
+    OwnWork,
     SlowReplica,
     Unexplained,
 )
@@ -57,7 +58,7 @@ from featurestore.records.incidents import Disruption, Incident, SharedResource
 from featurestore.records.verdicts import Signal
 from featurestore.schemas import USAGE_COLUMNS, WINDOW_MIN_EFFECT
 from featurestore.snapshot import index_memory_peaks
-from featurestore.store.workload_peaks import measure_peaks
+from featurestore.store.reads.workload_peaks import measure_peaks
 from interference.windows.panel.signals import MIN_CPU_CORES
 from pipeline.formats import format_change, format_share
 from pipeline.objects.workloads import is_batch
@@ -116,7 +117,7 @@ class History:
     """The windows of some workloads.
 
     Each also has the `place` of `Measurements`, the `requested_cpus` of all pods there, and `busy_cpus`, their usage
-    in cores including CPU steal.
+    in cores including CPU steal. The sums of functions' `runs` only add to the facts.
 
     Attributes:
         windows: The windows of all workloads.
@@ -124,8 +125,13 @@ class History:
     """
 
     def __init__(
-        self, windows: pa.Table, workloads: Collection[str], memory_peaks: Mapping[str, float] | None = None
+        self,
+        windows: pa.Table,
+        workloads: Collection[str],
+        memory_peaks: Mapping[str, float] | None = None,
+        runs: pa.Table | None = None,
     ) -> None:
+        self._runs = runs
         self._memory_peaks = memory_peaks
         for field in WINDOWS.append(pa.field(CLAIM_COLUMN, pa.int8())):
             if field.name not in windows.column_names:
@@ -169,9 +175,12 @@ class History:
 
     def find_main_fact(self, workload: str, period: Period, traits: NodeTraits) -> Fact | None:
         """Return the main way in which a workload differed from its usual state in a period, if there is any."""
-        if not len(self.windows):
+        measurements = self.measurements
+        if self._runs and len(runs := self._runs.filter(pc.field("workload") == workload)):
+            measurements = Measurements(add_runs(self.windows.filter(pc.field("workload") == workload), runs))
+        elif not len(self.windows):
             return None
-        traffic = self.measurements.read_traffic(workload)
+        traffic = measurements.read_traffic(workload)
         return next(iter(Conditions(traffic).list_facts(traffic.clock.select(period), traits=traits)), None)
 
     def count_replicas(self, workload: str, period: Period) -> Replicas | None:
@@ -336,12 +345,17 @@ def select_periods(rows: pd.DataFrame, periods: Sequence[tuple[datetime, datetim
     return rows.iloc[np.flatnonzero(((times >= bounds[:, 0]) & (times < bounds[:, 1])).any(axis=1))]
 
 
-def read_history(findings: Findings, windows: pa.Table, memory_peaks: Mapping[str, float] | None = None) -> History:
+def read_history(
+    findings: Findings,
+    windows: pa.Table,
+    memory_peaks: Mapping[str, float] | None = None,
+    runs: pa.Table | None = None,
+) -> History:
     """Select the windows of the workloads in the findings, and of those on overcommitted nodes."""
     crowded = [each.node for each in findings.other_causes if isinstance(each, OvercommittedNode)]
     on_crowded_nodes = windows["workload"].filter(pc.is_in(windows["node"], pa.array(crowded, pa.string())))
     crowd = on_crowded_nodes.cast(pa.string()).unique().to_pylist()
-    return History(windows, _list_involved(findings).union(crowd), memory_peaks)
+    return History(windows, _list_involved(findings).union(crowd), memory_peaks, runs)
 
 
 def _list_involved(findings: Findings) -> set[str]:
@@ -683,7 +697,7 @@ def _measure_other_cause(
     if isinstance(finding, Unexplained):
         jobs = [name for name in history.find_coinciding_jobs(finding.periods) if name != finding.victim]
         finding = replace(finding, suspects=jobs[:_MAX_NAMES])
-    if isinstance(finding, Dependency | Unexplained) and finding.periods:
+    if isinstance(finding, Dependency | OwnWork | Unexplained) and finding.periods:
         place = finding.path[-1] if isinstance(finding, Dependency) else finding.victim
         return replace(finding, fact=history.find_main_fact(place, Period(*finding.periods[-1]), traits))
     return finding
@@ -721,7 +735,7 @@ def _describe_imbalance(rows: pd.DataFrame) -> str:
     replicas = by_time.size()[is_slow].median()
     if not share > max(0.5, _UNEVEN / replicas):
         return ""
-    return f"uneven traffic (one replica gets {format_share(share)} of the requests)"
+    return f"uneven traffic, in which one replica gets {format_share(share)} of the requests"
 
 
 def _measure_latency(rows: pd.DataFrame) -> float:

@@ -14,7 +14,7 @@ import pandas as pd
 from diagnosis.harm.traffic import MIN_SLOWDOWN, Gauge, Traffic, share_of, sum_runs
 from diagnosis.harm.usual_level import CLEAR_SDS
 from featurestore.array_types import Floats, Mask
-from featurestore.arrow_conversion import factorize_rows, to_codes, to_frame, to_micros, unique_strings
+from featurestore.arrow_conversion import factorize_rows, to_codes, to_frame, to_mask, to_micros, unique_strings
 from featurestore.numeric.coincidence import MARGIN_S
 from featurestore.numeric.queueing import has_many_idle_cpus, predict_queue_wait
 from featurestore.records.finding_parts import Fact, FactKind, Replicas, SlowRevision
@@ -26,6 +26,8 @@ from pipeline.times import format_time
 
 #: A node, or a pod's limit, is full from this share on.
 _FULL: Final = 0.9
+#: A runtime's soft limit of memory is usually a little below its container's.
+_NEARLY_FULL: Final = 0.85
 #: From this share on, a rise in the usage of a node or of a CPU limit is worth a mention.
 _NOTABLE: Final = 0.5
 #: A throttled request waits for half of the kernel's period of 100 ms on average.
@@ -54,8 +56,9 @@ class Conditions:
         self._capacity = traffic.read("node_cpu_cores")
         self._throttled = np.clip(np.nan_to_num(traffic.read("throttled_ratio")), 0.0, 1.0)
         self._weight = traffic.row_requests
-        if not traffic.has_own_latency:
-            self._weight = traffic.read("seconds") * np.nan_to_num(self._cpu_cores, nan=1.0)
+        if not traffic.has_pod_latency:
+            has_pod = to_mask(traffic.windows["pod"].is_valid())
+            self._weight = traffic.read("seconds") * np.nan_to_num(self._cpu_cores, nan=1.0) * has_pod
 
     def _average(self, values: Floats) -> Gauge:
         weight = self._weight * np.isfinite(values)
@@ -152,10 +155,27 @@ class Conditions:
         queueing = np.where(cores < 1, share_of(1 - usual_cores, 1 - cores), 1.0)
         return np.asarray((usual_request_s + added_s) * queueing - usual_request_s)
 
+    def measure_added_work(self) -> Floats:
+        """Return the CPU seconds that a request clearly needed beyond the usual ones."""
+        return np.asarray(self.cpu_time.usual * np.expm1(self._clear_cpu_rise) * self._traffic.has_one_task)
+
+    @cached_property
+    def _pause(self) -> Gauge:
+        return self._average(_THROTTLED_S * self._throttled / (1 - np.minimum(self._throttled, _FULL)))
+
     def estimate_limit_delay(self) -> Floats:
         """Return the seconds that added throttling cost a request, without a queue."""
-        pause = self._average(_THROTTLED_S * self._throttled / (1 - np.minimum(self._throttled, _FULL)))
-        return np.maximum(pause.value - pause.usual, 0.0)
+        return np.maximum(self._pause.value - self._pause.usual, 0.0)
+
+    @cached_property
+    def stalls(self) -> Gauge:
+        """The seconds for which a request waited for a CPU, a disk or memory, by its pressure or its throttling."""
+        traffic = self._traffic
+        wait_s = traffic.wait_s + traffic.sum(traffic.read("seconds") * traffic.read("memory_pressure"))
+        total_s = wait_s * traffic.scale_waiting(traffic.latency_s) * (traffic.requests > 0)
+        if self._throttled.any():
+            total_s = np.maximum(total_s, self._pause.value * traffic.requests)
+        return traffic.compare(total_s, traffic.requests)
 
     @cached_property
     def added_wait_s(self) -> Floats:
@@ -189,7 +209,7 @@ class Conditions:
             calls: Its calls for each request.
             traits: What is known about the nodes besides their type and zone.
         """
-        facts = [*self._compare_levels(minutes, calls), *self._find_rollout(minutes)]
+        facts = [*self._compare_levels(minutes, calls), *self._find_rollout(minutes), *self._compare_runs(minutes)]
         facts += self._find_slow_replicas(minutes, traits or {})
         if exits is not None and (count := round(exits[minutes].sum())):
             facts.append(Fact(FactKind.EXITS, f"pods killed or restarted 0 → {count:,}"))
@@ -201,7 +221,7 @@ class Conditions:
             FactKind.REPLICAS: ("replicas", self.replicas),
             FactKind.REQUEST_RATE: ("requests a second for each replica", self.request_rate),
             FactKind.CALLS: ("calls for each request", calls),
-            FactKind.CPU_TIME: ("CPU time for each request", self.cpu_time),
+            FactKind.CPU_TIME: ("CPU time for each request", self.cpu_time if traffic.has_one_task else None),
         }
         for kind, (name, level) in amounts.items():
             values = level.compare(minutes) if level else None
@@ -223,10 +243,47 @@ class Conditions:
             if values and values[1] >= lowest and _has_risen(*values):
                 yield Fact(kind, f"{name} {format_share(values[0])} → {format_share(values[1])}")
 
+        cpu_time = self.cpu_time.compare(minutes)
+        memory = self._average(self._measure_limit("memory")).compare(minutes)
+        if cpu_time and _has_risen(*cpu_time) and memory and not (memory[1] >= _FULL and _has_risen(*memory)):
+            yield from self._find_full_pod(minutes)
+
         for column, resource in (("cpu", "a CPU"), ("io", "I/O"), ("memory", "memory")):
             values = self._average(self._per_cpu_second(traffic.read(f"{column}_pressure"))).compare(minutes)
             if values and _has_risen(*values) and values[1] - values[0] >= MIN_SLOWDOWN:
                 yield Fact(FactKind.WAITING, f"waiting for {resource} {_format_numbers(values)} s per CPU second")
+
+    def _find_full_pod(self, minutes: Mask) -> Iterator[Fact]:
+        """Yield the memory of the pod that used most CPU, if it was nearly full. It may have collected garbage."""
+        pods = to_frame(self._traffic.windows.select(["pod"]))
+        pods = pods.assign(cores=self._cpu_cores, memory=self._measure_limit("memory"))
+        means = pods[self._traffic.look_up(minutes.astype(float)) > 0].groupby("pod").mean()
+        for share in means.dropna().nlargest(1, "cores")["memory"]:
+            if share >= _NEARLY_FULL:
+                yield Fact(FactKind.MEMORY_LIMIT, f"its busiest pod used {format_share(share)} of its memory limit")
+
+    def _compare_runs(self, minutes: Mask) -> Iterator[Fact]:
+        """Yield what the records of a function's runs show."""
+        traffic = self._traffic
+        if not (traffic.has_runs and minutes.any()):
+            return
+        usual_s, _ = traffic.whole.compare(minutes) or (0.0, 0.0)
+        wait_s = traffic.queue.compare(minutes)
+        if wait_s and wait_s[1] - wait_s[0] > MIN_SLOWDOWN * usual_s:
+            running = traffic.compare((traffic.latency_s + traffic.cold_starts.total) / 60, np.sign(traffic.requests))
+            values = float(running.usual[minutes].mean()), float(running.total[minutes].max())
+            yield Fact(FactKind.CONCURRENCY, f"runs at once {_format_numbers(values)} in the busiest minute")
+        shares = traffic.compare(traffic.scale_runs("cold_runs"), traffic.requests).compare(minutes)
+        cold_s = traffic.cold_starts.compare(minutes)
+        if shares and cold_s and _has_risen(*shares) and cold_s[1] - cold_s[0] > MIN_SLOWDOWN * usual_s:
+            yield Fact(FactKind.COLD_STARTS, f"cold starts {' → '.join(map(format_share, shares))} of its runs")
+        rows = to_frame(traffic.windows.select(["time", "version"])).sort_values("time")
+        rows = rows[rows["version"].fillna("") != ""]
+        start_s = rows["time"].astype("int64") / 1e6
+        since_s, until_s = traffic.clock.list_periods(minutes).T.ravel()[[0, -1]]
+        before, during = (rows["version"][start_s < each].tolist()[-1:] for each in (since_s - MARGIN_S, until_s))
+        if before and before != during:
+            yield Fact(FactKind.ROLLOUT, f"the version {before[0]} → {during[0]}")
 
     def count_replicas(self, minutes: Mask) -> Replicas | None:
         """Return the replicas in some minutes, if more would have kept the usual request rate on each."""
@@ -270,9 +327,11 @@ class Conditions:
             has_lasted = is_between.any() and is_slow[is_between].mean() >= _FULL
             has_lasted &= since_s - rollout.start_s <= SlowRevision.BLAMED.total_seconds()
             if has_lasted or rollout.start_s >= since_s - MARGIN_S:
-                start = format_time(datetime.fromtimestamp(rollout.start_s, UTC))
+                start = datetime.fromtimestamp(rollout.start_s, UTC)
                 yield Fact(
-                    FactKind.ROLLOUT, f"a rollout at {start} (revision {rollout.previous} → {rollout.revision})"
+                    FactKind.ROLLOUT,
+                    f"a rollout at {format_time(start)} (revision {rollout.previous} → {rollout.revision})",
+                    at=start,
                 )
 
     def flag_slow_windows(self, added_s: Floats) -> Mask:

@@ -18,8 +18,8 @@ from featurestore.arrow_conversion import to_codes, to_micros, unique_strings
 from featurestore.microseconds import from_micros
 from featurestore.records.hourly_loss import DAY_S
 from featurestore.records.verdicts import PairStatus, Reason, Verdict
-from interference.functions.pairs.systematic_error import SYSTEMATIC_ERROR, Z_90, evidence_factor_to_halve
-from pipeline.formats import format_percent, format_slowdown
+from interference.functions.thresholds import MODEL, Z_90, evidence_factor_to_halve
+from pipeline.formats import count_noun, format_percent, format_slowdown
 
 Row = Mapping[str, Any]
 
@@ -224,16 +224,18 @@ def _describe_estimate(facts: PairFacts) -> str:
         f"one pod of {aggressor} is busy" if facts.aggressor_is_workload else f"one activation of {aggressor} runs"
     )
     estimate = f"the slowdown of {victim} is {format_slowdown(pair['slowdown'])} while {cause} on its node"
-    if pair["probability"] is not None:
-        estimate += (
-            f" (90 % interval {format_slowdown(pair['low'])} to {format_slowdown(pair['high'])}); the"
-            f" probability that it exceeds {format_percent(facts.min_effect)} is {pair['probability']:.2f}"
-        )
+    if pair["low"] is not None:
+        estimate += f" (90 % interval {format_slowdown(pair['low'])} to {format_slowdown(pair['high'])})"
+    if (probability := pair["probability"]) is not None:
+        estimate += f"; the probability that it exceeds {format_percent(facts.min_effect)} is {probability:.2f}"
     if (p95 := pair.get("slowdown_p95")) is not None and p95 != pair["slowdown"]:
         estimate += f"; only some activations suffer, and the 95th percentile changes by {format_slowdown(p95)}"
     if status == PairStatus.PREDICTED:
         frequency = "only briefly" if pair["activations"] else "never"
-        return f"predicted from their runs with other functions, because the two {frequency} ran together: {estimate}"
+        return (
+            f"predicted from their other runs and any known usage, because the two {frequency} ran together:"
+            f" {estimate}"
+        )
     if status == PairStatus.SHARED_CAUSE:
         return f"{victim} is also slow while {aggressor} runs on other nodes, so they share a cause ({estimate})"
     return estimate
@@ -259,11 +261,12 @@ def _describe_missing_fit(facts: PairFacts) -> Iterator[str]:
     if not reason:
         return
     if count < facts.min_runs:
-        yield f"{victim} has {count:,} usable activations; {facts.min_runs - count:,} more are needed for an estimate"
+        runs = count_noun(count, "usable activation")
+        yield f"{victim} has {runs}; {facts.min_runs - count:,} more are needed for a direct estimate"
         if facts.unattributed:
             yield facts.unattributed
     else:
-        yield f"nothing can be estimated for {victim}: {reason}"
+        yield f"nothing can be measured for {victim}: {reason}"
 
 
 def _describe_missing_coverage(facts: PairFacts) -> Iterator[str]:
@@ -287,7 +290,7 @@ def _describe_missing_coverage(facts: PairFacts) -> Iterator[str]:
 def _describe_narrowing(pair: Row, overlaps: float) -> str:
     factor = evidence_factor_to_halve(pair["low"], pair["high"])
     if factor is None:
-        limit = format_percent(math.expm1(Z_90 * SYSTEMATIC_ERROR))
+        limit = format_percent(math.expm1(Z_90 * MODEL.systematic_error))
         return f"more data cannot halve the interval: partial overlaps and clock skew leave an error of ± {limit}"
     needed = (factor - 1) * overlaps
     return f"about {needed:,.0f} more runs side by side would halve the interval{_describe_wait(pair, needed)}"

@@ -32,8 +32,6 @@ def join_ratings(findings: Findings, ratings: Mapping[str, Rating], assessed: Pe
     joined = []
     for finding in findings.all_causes:
         rating = ratings.get(finding.id, Rating())
-        if assessed and findings.since > assessed.since:
-            rating = _limit_duration(rating, (findings.until - findings.since).total_seconds())
         case = Case(finding=finding, rating=rating, is_known=finding.stays_listed or finding.is_withdrawn)
         grade = decide_grade(case)
         listed = Grade(finding.severity, not finding.is_background)
@@ -42,16 +40,22 @@ def join_ratings(findings: Findings, ratings: Mapping[str, Rating], assessed: Pe
         elif assessed:
             grade = max(grade, listed, key=lambda each: (each.severity.level, each.is_listed))
         joined.append(_join_rating(finding, rating, grade))
-    return findings.with_causes(joined)
+    return limit_durations(findings.with_causes(joined))
 
 
-def _limit_duration(rating: Rating, length_s: float) -> Rating:
-    """Let no harm outlast a range, which can cut its first and its last minute."""
-    if rating.own and (rating.own.seconds or 0.0) > length_s:
-        rating = rating._replace(own=rating.own._replace(seconds=length_s))
-    if rating.worst_times and (rating.worst_times.seconds or 0.0) > length_s:
-        rating = rating._replace(worst_times=replace(rating.worst_times, seconds=length_s))
-    return rating
+def limit_durations(findings: Findings) -> Findings:
+    """Let no harm outlast the reported period, which can cut its first and its last minute."""
+    if findings.since is None or findings.until is None:
+        return findings
+    length_s = (findings.until - findings.since).total_seconds()
+    causes = []
+    for finding in findings.all_causes:
+        if (finding.harm.seconds or 0.0) > length_s:
+            finding = replace(finding, harm=replace(finding.harm, seconds=length_s))
+        if finding.worst_times and (finding.worst_times.seconds or 0.0) > length_s:
+            finding = replace(finding, worst_times=replace(finding.worst_times, seconds=length_s))
+        causes.append(finding)
+    return findings.with_causes(causes)
 
 
 def _join_status(case: Case, status: FindingStatus) -> Finding:

@@ -18,11 +18,11 @@ from diagnosis.incidents.history.occurrences import group_repeats
 from featurestore.records.findings import Crowding, Dependency, Finding, Findings, NoisyNeighbour
 from featurestore.records.incidents import NO_POD, Incident, SharedResource, classify_resource
 from featurestore.snapshot import Snapshot, iter_rows
-from featurestore.store.timelines import IS_VISIBLE, OTHERS, USAGE_COLUMNS, Usage
+from featurestore.store.reads.timelines import IS_VISIBLE, OTHERS, USAGE_COLUMNS, Usage
 from pipeline.records import Period
 from pipeline.workload_names import FOREIGN_WORKLOAD
 
-Role = Literal["culprit", "victim", ""]
+Role = Literal["culprit", "culprit and victim", "victim", ""]
 
 _WINDOWS: Final = f'windows WHERE cluster = $cluster AND "time" >= $since AND "time" < $until AND {IS_VISIBLE}'
 _RESIDENTS: Final = f"SELECT workload, list(node) FROM (SELECT DISTINCT workload, node FROM {_WINDOWS}) GROUP BY ALL"
@@ -204,9 +204,11 @@ def locate_findings(findings: Findings, nodes_of: Mapping[str, Collection[str]])
     where its own runs. Delay from a crowd or from a callee is where its victim runs.
     """
     incident_nodes = {incident.id: incident.node for incident in findings.incidents}
+    victims = {(problem.id, victim) for problem in findings.problems for victim in problem.victims}
     located = defaultdict[str, list[Finding]](list)
     for finding in sorted(findings.all_causes, key=rank_urgency, reverse=True):
-        if not finding.is_current or finding.is_background:
+        is_named_victim = finding.harm.has_loss and (finding.problem_id, finding.victim) in victims
+        if not finding.is_current or (finding.is_background and not is_named_victim):
             continue
         nodes = {incident_nodes[name] for name in finding.incidents if name in incident_nodes}
         if isinstance(finding, Dependency) or (isinstance(finding, Crowding) and not nodes):
@@ -222,10 +224,10 @@ def locate_findings(findings: Findings, nodes_of: Mapping[str, Collection[str]])
 
 
 def _assign_roles(findings: Sequence[Finding]) -> dict[str, Role]:
-    """Give each workload the role that it has in its worst finding."""
-    roles: dict[str, Role] = {}
+    """Give each workload its role in some findings. Background accuses nobody."""
+    pairs = [each for each in findings if isinstance(each, NoisyNeighbour) and not each.is_background]
+    culprits = {each.aggressor for each in pairs}
+    roles: dict[str, Role] = dict.fromkeys(culprits, "culprit")
     for finding in findings:
-        if isinstance(finding, NoisyNeighbour):
-            roles.setdefault(finding.aggressor, "culprit")
-        roles.setdefault(finding.victim, "victim")
+        roles[finding.victim] = "culprit and victim" if finding.victim in culprits else "victim"
     return roles

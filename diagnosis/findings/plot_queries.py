@@ -1,17 +1,20 @@
 """Compute the plot data of findings from the stored history."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cache
 from typing import Final
 
 import msgspec
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from diagnosis.findings.pair_plots import PairPlot, PlottedRuns, build_activation_plot, build_plot
-from featurestore.arrow_conversion import to_floats, to_ints
+from featurestore.arrow_conversion import to_floats, to_ints, to_mask
 from featurestore.records.findings import NoisyNeighbour
-from featurestore.store.database import Store
-from featurestore.store.queries import query_arrow
+from featurestore.store.engine.database import Store
+from featurestore.store.tables.queries import query_arrow
+from featurestore.store.tables.traced_pods import OWNED_RUNS
 from pipeline.records import Period
 
 #: Runs a query on the model's cluster and period, with further parameters.
@@ -71,15 +74,22 @@ SELECT pair, start,
 FROM marked GROUP BY pair, start ORDER BY pair, start
 """
 
-_ACTIVATIONS = """
-SELECT list_position($functions, function) AS function, (hash(node) >> 1)::BIGINT AS node, epoch("start") AS "start",
+#: The minute from which there are enough runs. A search for the newest among millions takes much time and memory.
+_FIRST_MINUTE = """
+SELECT coalesce(greatest(to_timestamp(60 * max(minute)), $since), $since) AS since FROM (
+    SELECT floor(epoch("start") / 60) AS minute, sum(count(*)) OVER (ORDER BY minute DESC) AS n_runs
+    FROM activation_usage WHERE cluster = $cluster AND "start" >= $since AND "start" < $until
+        AND node IS NOT NULL AND latency_ms IS NOT NULL AND "end" IS NOT NULL
+    GROUP BY minute
+) WHERE n_runs >= $limit
+"""
+_ACTIVATIONS = f"""
+SELECT function, owner, (hash(node) >> 1)::BIGINT AS node, (hash(pod) >> 1)::BIGINT AS pod, epoch("start") AS "start",
     epoch("end") AS "end", latency_ms / 1000 AS latency_s
 FROM (
-    SELECT function, node, "start", "end", latency_ms FROM activation_usage
-    WHERE cluster = $cluster AND "start" >= $since AND "start" <= $until AND node IS NOT NULL AND "end" IS NOT NULL
-        AND latency_ms IS NOT NULL
-    ORDER BY "start" DESC LIMIT $limit
-)
+    FROM {OWNED_RUNS.format(table="activation_usage")}
+    WHERE node IS NOT NULL AND "end" IS NOT NULL AND latency_ms IS NOT NULL ORDER BY "start" DESC LIMIT $limit
+) WHERE owner IN $subjects
 """
 
 
@@ -132,15 +142,23 @@ def _plot_functions(
     if not findings:
         return
     names = sorted({name for finding in findings for name in (finding.victim, finding.aggressor)})
-    table = read(_ACTIVATIONS, {"functions": names, "limit": _MAX_ACTIVATIONS})
-    function = to_ints(table["function"], 0)
-    node = to_ints(table["node"], 0)
+    since = read(_FIRST_MINUTE, {"limit": _MAX_ACTIVATIONS})["since"][0].as_py()
+    table = read(_ACTIVATIONS, {"subjects": names, "since": since, "limit": _MAX_ACTIVATIONS})
     start, end, latency_s = (to_floats(table[name]) for name in ("start", "end", "latency_s"))
-    activations = {}
-    for position, name in enumerate(names, 1):
-        rows = np.flatnonzero(function == position)
-        activations[name] = PlottedRuns(start[rows], end[rows], node[rows], latency_s[rows])
+
+    @cache
+    def select(subject: str, function: str = "", place: str = "node") -> PlottedRuns:
+        is_selected = pc.equal(table["owner"], subject)
+        if function:
+            is_selected = pc.and_(is_selected, pc.equal(table["function"], function))
+        rows = np.flatnonzero(to_mask(is_selected))
+        return PlottedRuns(start[rows], end[rows], to_ints(table[place], 0)[rows], latency_s[rows])
+
     for finding in findings:
-        victim = activations[finding.victim]
-        aggressor = activations[finding.aggressor]
-        yield finding, build_activation_plot(victim, aggressor, same=finding.victim == finding.aggressor)
+        if conflict := finding.within_pod:
+            victim = select(finding.victim, next(iter(conflict.victims), conflict.culprit), "pod")
+            aggressor = select(finding.aggressor, conflict.culprit, "pod")
+        else:
+            victim = select(finding.victim)
+            aggressor = select(finding.aggressor)
+        yield finding, build_activation_plot(victim, aggressor, same=victim is aggressor)

@@ -20,7 +20,7 @@ from diagnosis.incidents.history.occurrences import drop_repeated_plots, select_
 from diagnosis.place.dependencies import list_dependencies
 from featurestore.arrow_conversion import to_frame, to_records
 from featurestore.records.causes import Cause
-from featurestore.records.finding_parts import SlowRevision, WorstOccurrence
+from featurestore.records.finding_parts import PodConflict, SlowRevision, WorstOccurrence
 from featurestore.records.findings import (
     MEASURED_CAUSES,
     RECORDS,
@@ -63,7 +63,7 @@ from interference.verdict_rules import (
     is_one_brief_incident,
 )
 from pipeline.formats import join_names
-from pipeline.latency_families import is_metrics_server
+from pipeline.monitoring.latency_families import is_metrics_server
 from pipeline.objects.workloads import is_batch
 from pipeline.records import Period
 
@@ -87,6 +87,7 @@ class Evidence:
         period: The period to report, which ends with the data, or None if there is no data.
         incidents: The incidents in time order, including those before the period.
         revisions: The revisions that are slower than their predecessors.
+        pod_conflicts: The harm within the pods of each workload that has any.
         knows_calls: Whether any calls between workloads are known.
         latency_metrics: The metric that was used for each workload.
         capacity: The number of typical activations that fill a node, by node type, if nodes get full.
@@ -101,6 +102,7 @@ class Evidence:
     period: Period | None = None
     incidents: Sequence[Incident] = ()
     revisions: Sequence[SlowRevision] = ()
+    pod_conflicts: Mapping[str, PodConflict] = field(default_factory=dict)
     knows_calls: bool = False
     latency_metrics: Mapping[str, str] = field(default_factory=dict)
     capacity: Mapping[str, float] = field(default_factory=dict)
@@ -124,7 +126,7 @@ def build_findings(evidence: Evidence, earlier: Sequence[Finding] = ()) -> Findi
     dependencies = list(list_dependencies(loss, since))
     estimated = [
         *(
-            _describe_neighbour(row, saturated.get(row["aggressor"], set()))
+            _describe_neighbour(row, saturated.get(row["aggressor"], set()), evidence.pod_conflicts)
             for row in to_records(pairs[_has_slowdown(pairs)])
         ),
         *_list_node_causes(evidence.node_causes),
@@ -201,7 +203,7 @@ def _mark_crowd(findings: Mapping[Subject, Finding], evidence: Evidence) -> dict
         if not isinstance(pair, NoisyNeighbour) or pair.slowdown is None or pair.aggressor in culprits:
             continue
         is_load = pair.reason == Reason.HEAVY_LOAD or follows_load(pair.victim, pair.signal, pair.resource, curves)
-        if is_load or (pair.victim, pair.aggressor) in small:
+        if not pair.within_pod and (is_load or (pair.victim, pair.aggressor) in small):
             marked[subject] = replace(pair, is_in_crowd=True)
     return marked
 
@@ -354,7 +356,9 @@ def _list_saturated(incidents: Iterable[Incident]) -> dict[str, set[str]]:
     return dict(resources)
 
 
-def _describe_neighbour(row: Mapping[str, Any], saturated: set[str]) -> NoisyNeighbour:
+def _describe_neighbour(
+    row: Mapping[str, Any], saturated: set[str], conflicts: Mapping[str, PodConflict]
+) -> NoisyNeighbour:
     """Copy the columns that a `NoisyNeighbour` has. A null leaves the field's default."""
     fields = {name: row[name] for name in NoisyNeighbour.__struct_fields__ if row.get(name) is not None}
     if fields.get("remote_slowdown", 0.0) < IMPACT.info:
@@ -362,6 +366,8 @@ def _describe_neighbour(row: Mapping[str, Any], saturated: set[str]) -> NoisyNei
     # A workload's usage of all resources rises together, so what it saturates says more than a fit of latency.
     if len(saturated) == 1 and row.get("signal") == Signal.LATENCY:
         [fields["resource"]] = saturated
+    if row["victim"] == row["aggressor"] and row.get("signal") is None:
+        fields["within_pod"] = conflicts.get(row["victim"])
     return NoisyNeighbour(**fields, is_of_function=row.get("signal") is None)
 
 

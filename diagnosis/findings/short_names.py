@@ -5,23 +5,10 @@ from collections.abc import Iterable
 from difflib import get_close_matches
 from typing import Final
 
-from pipeline.objects.workloads import is_batch
+from pipeline.objects.workloads import omit_kind
 from pipeline.workload_names import WorkloadName
 
 _MAX_SUGGESTIONS: Final = 3
-#: The kinds that a short name omits, besides those of batch workloads. Any other might be a function's package.
-_KINDS: Final = (
-    "deployment",
-    "statefulset",
-    "daemonset",
-    "cronjob",
-    "job",
-    "replicaset",
-    "pod",
-    "staticpod",
-    "service",
-    "rollout",
-)
 
 
 def omit_kinds(names: set[str]) -> dict[str, str]:
@@ -45,11 +32,3 @@ def suggest_workloads(name: str, workloads: Iterable[str]) -> str:
     if not closest:
         return "use namespace/name or namespace/kind/name"
     return f"did you mean {' or '.join(sorted(set(closest))[:_MAX_SUGGESTIONS])}?"
-
-
-def omit_kind(workload: str) -> str:
-    """Return the short name of a workload, without regard to other workloads of that name."""
-    name = WorkloadName.parse(workload)
-    if name.kind in _KINDS or is_batch(workload):
-        return name.without_kind
-    return workload

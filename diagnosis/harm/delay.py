@@ -151,6 +151,7 @@ class Delay:
         seconds: For how long it lasted.
         affected: The requests that it delayed.
         calm_s: The time that those requests, or the pods that waited, take without it.
+        alone_s: The time that a function's affected runs take alone on their own nodes, or 0 for a service.
         replica_factor: The latency of the affected replicas over their usual one, or 0 if it rose too little.
         per_request_s: The most that it added to an affected request, on average over an hour.
         wait_share: The largest share of the time that it made the affected pods wait in an hour, or 1 if unknown.
@@ -166,6 +167,7 @@ class Delay:
     seconds: Floats
     affected: Floats
     calm_s: Floats
+    alone_s: Floats
     replica_factor: Floats
     per_request_s: float
     wait_share: float
@@ -177,8 +179,10 @@ class Delay:
     def measure_impacts(self, is_counted: Mask | bool = True) -> Floats:
         """Return the impact of the hour that ends with each minute."""
         start, stop, usual_s = self.usual.find_hours(self.minutes)
-        total_s = np.append(0.0, np.cumsum(self.lost_s * is_counted))
-        lost_s = total_s[np.searchsorted(self.minutes, stop)] - total_s[np.searchsorted(self.minutes, start)]
+        totals = np.pad(np.cumsum([self.lost_s * is_counted, self.alone_s * is_counted], axis=1), ((0, 0), (1, 0)))
+        lost_s, alone_s = totals[:, self.minutes.searchsorted(stop)] - totals[:, self.minutes.searchsorted(start)]
+        # On a slow node every delay is longer, and that is not the neighbour's doing.
+        usual_s = np.maximum(usual_s, alone_s)
         return np.asarray(lost_s / np.where(usual_s > 0, usual_s, np.inf))
 
     @property
@@ -262,6 +266,7 @@ class _LossColumns:
         self.requests = read("requests")
         self.latency_s = read("latency_s")
         self.usual_s = read("usual_latency_s")
+        self.alone_s = self.usual_s * to_mask(pc.is_in(loss["source"], pa.array(["activations"])))
         self.affected_requests = read("affected_requests")
         self.running_s = np.maximum(read("running_s"), IMPACT.min_running_share * read("pod_s"))
         self.pod_s = read("pod_s")
@@ -315,6 +320,8 @@ class _LossColumns:
             level_s = share_of(calm_s, usual.count_requests(minutes))
             level_s *= 1 - usual.measure_steady_share(minutes, by_minute)
             affected, calm_s = self._count_affected(shares, position, usual.count_requests(minutes), level_s)
+        alone_s = np.zeros(len(minutes))
+        np.maximum.at(alone_s, position, self.alone_s[shares.row] * shares.share)
         replica_factor = np.zeros(len(minutes))
         np.maximum.at(replica_factor, position, self.replica_factor[shares.row] * shares.flag_typical())
         hours, hour = np.unique(self.index.start[rows], return_inverse=True)
@@ -327,6 +334,7 @@ class _LossColumns:
             seconds=seconds,
             affected=affected,
             calm_s=calm_s,
+            alone_s=alone_s,
             replica_factor=replica_factor,
             per_request_s=float(self.per_request_s[rows].max()),
             wait_share=float(np.bincount(hour, np.nan_to_num(waits, nan=1.0)).max()),
@@ -382,7 +390,9 @@ class Delays:
         if not parts:
             return None
         own = np.sort(np.concatenate(parts))
-        if not columns.is_uncertain[own].all():
+        if all(finding.is_uncertain for finding in findings) and columns.is_uncertain[own].any():
+            own = own[columns.is_uncertain[own]]  # A fit can have unexplained waiting under the same name.
+        elif not columns.is_uncertain[own].all():
             own = own[~columns.is_uncertain[own]]
         with_latency = own[columns.request_s[own] > 0]
         is_waiting = not len(with_latency)

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 import pyarrow as pa
+from msgspec.structs import replace
 
 from diagnosis.harm.delay import Delay, Delays, FindingGroup, Slowdown, group_findings, measure_delays
 from featurestore.records.causes import CAUSES, Cause
@@ -66,17 +67,29 @@ def rate_harm(
             background[group.victim][group] = delay
         slowdown = delay.measure_slowdown(_date_fix(own, proofs))
         times = WorstTimes(
-            seconds=slowdown.seconds, latency_s=slowdown.latency_s, remark=_remark(own, delay, slowdown, level)
+            seconds=slowdown.seconds,
+            latency_s=_read_task_latency(own) or slowdown.latency_s,
+            remark=_remark(own, delay, slowdown, level),
         )
         rating = Rating(float(delay.measure_impacts().max()), level, times, slowdown)
         for finding in own:
             part = delays.measure([finding]) if len(own) > 1 else delay
             of_part = part.measure_slowdown(_date_fix([finding], proofs)) if part else None
-            ratings[finding.id] = rating._replace(own=of_part)
+            is_comparable = part is not None and part.is_waiting == delay.is_waiting
+            share = min(float(part.lost_s.sum() / delay.lost_s.sum()), 1.0) if part and is_comparable else 0.0
+            ratings[finding.id] = rating._replace(own=of_part, worst_times=replace(times, share=round(share, 3)))
     for of_victim in background.values():
         for finding in (each for group in _list_parts_of_large_harm(of_victim) for each in members[group]):
             ratings[finding.id] = ratings[finding.id]._replace(level=Severity.INFO)
     return ratings
+
+
+def _read_task_latency(findings: Sequence[Finding]) -> tuple[float, float] | None:
+    """Return the latencies of a task that another one delays in its pod. The loss has only the mean of all tasks."""
+    finding, *others = findings
+    if others or not isinstance(finding, NoisyNeighbour) or finding.within_pod is None:
+        return None
+    return finding.within_pod.latency_s
 
 
 def _date_fix(findings: Sequence[Finding], proofs: Mapping[str, Proof | None]) -> datetime | None:

@@ -24,7 +24,7 @@ from featurestore.arrow_conversion import (
 from featurestore.numeric.minutes import MINUTES_PER_HOUR, MinuteIndex, encode_minutes, to_minute
 from featurestore.records.causes import Cause
 from featurestore.records.findings import Subject, identify_row
-from featurestore.records.hourly_loss import AFFECTED, HOUR, RISES, SUBJECT, Remainder, floor_hour
+from featurestore.records.hourly_loss import AFFECTED, HOUR, RISES, SERVICES, SUBJECT, Remainder, floor_hour
 from featurestore.records.impact import IMPACT
 from featurestore.records.incidents import Incident
 from pipeline.records import Period
@@ -73,13 +73,16 @@ def select_traffic(loss: pa.Table) -> pa.Table:
     A function's row has all the time that remains without its neighbours, so its other rises are taken off here.
     """
     traffic = select_causes(loss, [Remainder.TRAFFIC])
-    rises = loss.filter((pc.field("source") == RISES) & pc.field("victim").isin(list_functions(traffic)))
+    is_within_run = ~pc.field("cause").isin([Cause.QUEUE.value, Cause.COLD_STARTS.value, Remainder.TRAFFIC.value])
+    is_measured = pc.field("source").isin([SERVICES, RISES]) & is_within_run
+    rises = loss.filter(is_measured & pc.field("victim").isin(list_functions(traffic)))
     if not len(rises):
         return traffic
     key = ["victim", "hour", "hours"]
     rows, of_rises = (to_frame(decode_dictionaries(each.select([*key, "request_s"]))) for each in (traffic, rises))
     sums = of_rises.groupby(key, dropna=False, as_index=False)["request_s"].sum()
     risen_s = rows[key].merge(sums, "left", key)["request_s"].fillna(0.0).to_numpy()
+    risen_s = risen_s * to_mask(pc.is_in(traffic["source"], pa.array(["activations"])))
     usual_s = np.maximum(to_floats(traffic["usual_latency_s"]) - risen_s, 0.0)
     return _set_columns(traffic, {"usual_latency_s": pa.array(usual_s, from_pandas=True)})
 

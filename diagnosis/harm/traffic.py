@@ -18,6 +18,7 @@ from featurestore.arrow_conversion import (
     to_codes,
     to_floats,
     to_ints,
+    to_mask,
     to_micros,
     unique_strings,
 )
@@ -58,6 +59,13 @@ def sort_by_workload(windows: pa.Table) -> pa.Table:
     order = pa.array(np.argsort(workload, kind="stable"))
     columns = [each if each.null_count == len(each) else each.take(order) for each in windows.columns]
     return pa.table(columns, schema=windows.schema).combine_chunks()
+
+
+def add_runs(windows: pa.Table, sums: pa.Table) -> pa.Table:
+    """Append the result of `featurestore.store.reads.run_sums.sum_activations` to some windows."""
+    names = sums["workload"].cast(windows.field("workload").type)  # The windows may be dictionary-encoded.
+    sums = sums.drop_columns("workload").append_column("workload", names)
+    return pa.concat_tables([windows, sums], promote_options="permissive").unify_dictionaries()
 
 
 def share_of(part: Floats, whole: Floats) -> Floats:
@@ -252,6 +260,45 @@ class Traffic:
         return bool(self.row_requests.any())
 
     @cached_property
+    def has_runs(self) -> bool:
+        """Whether it has rows of `featurestore.store.reads.run_sums.sum_activations`."""
+        return bool(np.isfinite(self.read("runs")).any())
+
+    @cached_property
+    def has_pod_latency(self) -> bool:
+        """Whether its latency is known for each pod, and not only from the sums of its runs or from its callers."""
+        return bool(self.row_requests[to_mask(self.windows["pod"].is_valid())].any())
+
+    @property
+    def has_one_task(self) -> bool:
+        """Whether all its CPU time is that of one function or service."""
+        return not (self.read("is_mixed") > 0).any()
+
+    def scale_runs(self, column: str) -> Floats:
+        """Scale a sum over the stored runs to all its requests. It is 0 without runs."""
+        if not (self.has_runs and self.has_own_latency):
+            return np.zeros(self.clock.count)
+        return self.requests * share_of(self.sum(self.read(column)), self.sum(self.read("runs")))
+
+    @cached_property
+    def queue(self) -> Gauge:
+        """The seconds that a request waited to start. `latency_s` excludes them."""
+        queue_s = self.scale_runs("queue_s")
+        level = UsualLevel(self.latency_s + queue_s, self.requests) if queue_s.any() else self.usual_level
+        return Gauge(queue_s, self.requests, level.find(queue_s, self.requests))
+
+    @cached_property
+    def cold_starts(self) -> Gauge:
+        """The seconds that cold starts added to a request. `latency_s` excludes them."""
+        return self.compare(self.scale_runs("init_s") + self.scale_runs("cold_excess_s"), self.requests)
+
+    @cached_property
+    def whole(self) -> Gauge:
+        """The seconds of a request with its wait and its cold start."""
+        usual_s = share_of(self.usual_s, self.requests) + self.queue.usual + self.cold_starts.usual
+        return Gauge(self.latency_s + self.queue.total + self.cold_starts.total, self.requests, usual_s)
+
+    @cached_property
     def requests(self) -> Floats:
         """The requests that have a latency."""
         if self._of_callers and not self.has_own_latency:
@@ -263,7 +310,8 @@ class Traffic:
         """Their total latency."""
         if self._of_callers and not self.has_own_latency:
             return self._of_callers[1]
-        return self.sum(np.where(self.row_requests > 0, self.read("latency_sum_s"), 0.0))
+        latency_s = self.sum(np.where(self.row_requests > 0, self.read("latency_sum_s"), 0.0))
+        return np.maximum(latency_s - self.scale_runs("cold_excess_s"), 0.0)
 
     @cached_property
     def usual_level(self) -> UsualLevel:
@@ -301,8 +349,9 @@ class Traffic:
 
     @cached_property
     def pod_s(self) -> Floats:
-        """The time for which its pods ran."""
-        return self.sum(self.read("seconds"))
+        """The time for which its pods ran. The sums of a function's runs have no pod, and count only without any."""
+        has_pod = to_mask(self.windows["pod"].is_valid())
+        return self.sum(self.read("seconds") * (has_pod | ~has_pod.any()))
 
     @cached_property
     def cpu_s(self) -> Floats:

@@ -23,6 +23,8 @@ REACH: Final = DAY / (1 - IMPACT.usual_quantile)
 #: A history gets the longest of these blocks, in minutes, of which it has enough.
 _BLOCK_LENGTHS: Final = (10, 5, 2, 1)
 _MIN_BLOCKS: Final = 12
+#: A routine is read from this many days before and after.
+_ROUTINE_DAYS: Final = 7
 #: A rise is clear from this many standard deviations on. A burst is measured from the lower quartile of its hour,
 #: where noise alone reaches that in one of a thousand minutes.
 CLEAR_SDS: Final = 3.75
@@ -80,6 +82,22 @@ class UsualLevel:
         end_of_first_day = min(self._first_block + DAY // block, len(levels)) - 1
         levels[:end_of_first_day] = levels[end_of_first_day]
         return levels
+
+
+def find_routine(delay_s: Floats, requests: Floats) -> Floats:
+    """Return the delay that is usual for each minute's requests at that time of day, or 0 without another day.
+
+    It is the median, over the other days, of the highest delay for each request within half an hour of that time.
+    """
+    if not delay_s.any():
+        return delay_s
+    lost_s, count = (np.convolve(each, np.ones(_BLOCK_LENGTHS[0]), "same") for each in (delay_s, requests))
+    per_request_s = pd.Series(lost_s / np.where(count > 0, count, np.nan))
+    highest = per_request_s.rolling(MINUTES_PER_HOUR + 1, min_periods=1, center=True).max()
+    day = DAY // timedelta(minutes=1)
+    shifts = [sign * days for days in range(day, min(len(highest), _ROUTINE_DAYS * day + 1), day) for sign in (1, -1)]
+    others = pd.DataFrame({shift: highest.shift(shift) for shift in shifts}, highest.index, dtype=float)
+    return np.asarray(requests * others.median(axis=1).fillna(0.0))
 
 
 def flag_rises(total: Floats, usual: Floats, min_rise: float, window: int) -> Mask:

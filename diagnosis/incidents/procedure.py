@@ -72,7 +72,7 @@ from featurestore.records.incidents import (
     rank_harm,
     sort_victims,
 )
-from pipeline.counted_resources import CONNTRACK, COUNTED_RESOURCES
+from pipeline.monitoring.counted_resources import CONNTRACK, COUNTED_RESOURCES
 from pipeline.node_timeline import NodeSeries, NodeTimeline, PodSeries
 
 #: A shortage that pauses for at most this long is one episode.

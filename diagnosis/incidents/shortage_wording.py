@@ -3,11 +3,11 @@
 from typing import Final, NamedTuple
 
 from featurestore.records.incidents import SharedResource
-from pipeline.counted_resources import COUNTED_RESOURCES
+from pipeline.monitoring.counted_resources import COUNTED_RESOURCES
 
 
 class ShortageWording(NamedTuple):
-    """The fields of the same names in `pipeline.counted_resources.CountedResource`."""
+    """The fields of the same names in `pipeline.monitoring.counted_resources.CountedResource`."""
 
     shortage: str
     next_step: str

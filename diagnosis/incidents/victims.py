@@ -28,7 +28,9 @@ from pipeline.objects.workloads import is_batch, is_valid_name
 #: A pod suffers if its latency is this multiple of the usual one, or its share of errors or of waiting rises by this.
 SLOW: Final = 1.5
 MIN_RISE: Final = 0.05
-#: That must last this long. If the pod is known to have lacked the resource, the second duration is enough.
+#: A pod has reached its own limit if its throttled share of the time rises by this.
+_THROTTLING_RISE: Final = 2 * MIN_RISE
+#: The harm must last this long. If the pod is known to have lacked the resource, the second duration is enough.
 MIN_HARM_S: Final = 45
 _MIN_EXPOSED_HARM_S: Final = 30
 _MIN_REQUESTS: Final = 10
@@ -356,6 +358,7 @@ def _judge_symptoms(episode: Episode, symptoms: Symptoms, harm: PodHarm, *, has_
         "the start was not seen": (lacks_start, _judge_without_start(episode, symptoms, harm)),
         "its own limit or load": (_has_own_reason(episode, harm), _Link.NONE),
         "did not wait": (has_pressure and not _waited(episode, symptoms, harm), _Link.NONE),
+        "as slow on other nodes": (has_pressure and _shares_slowness(episode, symptoms, harm), _Link.NONE),
         "waited for the node": (has_pressure and not may_wait_for_own_limit(episode, row), _Link.WAITED),
         "failed its probes only then": (
             not has_pressure and _fails_only_when_short(episode, symptoms, harm),
@@ -442,20 +445,41 @@ def _has_own_reason(episode: Episode, harm: PodHarm) -> bool:
     """Return whether a pod reached its own limit, or did much more work than before."""
     if episode.resource.own_limit:
         before, during = _compare(episode, episode.timeline[episode.resource.own_limit][harm.row], harm.steps)
-        if during > before + 2 * MIN_RISE:
+        if during > before + _THROTTLING_RISE:
             return True
     before, during = _compare(episode, episode.usage[harm.row], harm.steps)
     return during > 2 * before + episode.resource.min_growth
 
 
+def _flag_unthrottled(episode: Episode, row: int) -> Mask:
+    """Flag the steps of an episode in which a pod's own limit held it back no more than usual."""
+    if episode.resource.own_limit is None:
+        return np.ones_like(episode.shortage.steps[episode.steps])
+    throttling = episode.timeline[episode.resource.own_limit][row]
+    return np.asarray(~(throttling[episode.steps] > quantile(throttling[episode.calm], 0.5) + _THROTTLING_RISE))
+
+
 def _waited(episode: Episode, symptoms: Symptoms, harm: PodHarm) -> bool:
-    """Return whether a pod's added waiting can explain its harm."""
-    before, during = _compare(episode, symptoms.wait[harm.row], harm.steps)
-    if harm.waiting.any() or during >= SLOW * before + _find_clear_wait(episode)[harm.row]:
+    """Return whether a pod's added waiting can explain its harm. The kernel counts throttling as waiting too."""
+    is_unthrottled = _flag_unthrottled(episode, harm.row)
+    before, during = _compare(episode, symptoms.wait[harm.row], harm.steps & is_unthrottled)
+    if (harm.waiting & is_unthrottled).any() or during >= SLOW * before + _find_clear_wait(episode)[harm.row]:
         return True
+    return during >= SLOW * before and during - before >= _EXPLAINED_SHARE * _measure_delay(episode, symptoms, harm)
+
+
+def _measure_delay(episode: Episode, symptoms: Symptoms, harm: PodHarm) -> float:
+    """Return the seconds of request time that a pod added in each second in which it was slow, or NaN."""
     usual_s, slow_s = _compare(episode, symptoms.latency[harm.row], harm.slow)
     _, request_rate = _compare(episode, episode.timeline[PodSeries.REQUESTS][harm.row], harm.slow)
-    return during >= SLOW * before and during - before >= _EXPLAINED_SHARE * request_rate * (slow_s - usual_s)
+    return request_rate * (slow_s - usual_s)
+
+
+def _shares_slowness(episode: Episode, symptoms: Symptoms, harm: PodHarm) -> bool:
+    """Return whether the replicas on other nodes were slow too, and the pod waited too little to explain its part."""
+    before, during = _compare(episode, symptoms.wait[harm.row], harm.steps)
+    is_slight = during - before < np.minimum(MIN_RISE, _EXPLAINED_SHARE * _measure_delay(episode, symptoms, harm))
+    return bool(is_slight) and _is_slow_elsewhere(episode, symptoms, harm)
 
 
 def _waited_severely(episode: Episode, symptoms: Symptoms, row: int) -> bool:
@@ -498,11 +522,16 @@ def _follows_shortage(episode: Episode, symptoms: Symptoms, harm: PodHarm) -> bo
             outside = values[harm.row, steps][~in_any_episode[steps]]
             if quantile(outside, 0.5) > (usual + during) / 2:
                 return False
+    return not _is_slow_elsewhere(episode, symptoms, harm)
+
+
+def _is_slow_elsewhere(episode: Episode, symptoms: Symptoms, harm: PodHarm) -> bool:
+    """Return whether the replicas on nodes that were not short had at least half of a pod's slowdown."""
     usual, during = _compare(episode, symptoms.latency[harm.row], harm.slow)
     # While all other nodes are short too, they excuse nothing.
-    of_replicas = np.nan_to_num(timeline[PodSeries.LATENCY_ELSEWHERE][harm.row], nan=1.0)
+    of_replicas = np.nan_to_num(episode.timeline[PodSeries.LATENCY_ELSEWHERE][harm.row], nan=1.0)
     usual_elsewhere, elsewhere = _compare(episode, of_replicas, harm.slow)
-    return not elsewhere / np.fmax(usual_elsewhere, 1) >= (1 + divide(during, usual)) / 2
+    return bool(elsewhere / np.fmax(usual_elsewhere, 1) >= (1 + divide(during, usual)) / 2)
 
 
 def is_confirmed(episode: Episode, symptoms: Symptoms, harms: Sequence[PodHarm]) -> bool:

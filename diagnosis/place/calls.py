@@ -96,6 +96,13 @@ class CallGraph:
                 graph[caller].remove(callee)
 
 
+def add_traced_calls(calls: pa.Table, traced: pa.Table) -> pa.Table:
+    """Add the rows of `pipeline.schemas.CALLS` from spans, for the callers whose metrics have timed no call."""
+    timed = calls.filter(pc.field("duration_s") > 0)["caller"].cast(pa.string()).unique()
+    traced = traced.filter(~pc.field("caller").isin(timed))
+    return pa.concat_tables([calls.cast(traced.schema), traced]) if len(traced) else calls
+
+
 def list_confirmed(calls: pa.Table) -> list[tuple[str, str]]:
     """Return the sorted pairs of a caller and a callee that are confirmed in rows of `pipeline.schemas.CALLS`."""
     pairs = calls.filter(pc.field("is_confirmed")).group_by(["caller", "callee"]).aggregate([])
@@ -187,7 +194,7 @@ class Calls:
         per_request_s = share_of(np.minimum(times.rise_s, caller.delay_s), caller.requests)
         slow_requests = caller.sum(caller.row_requests * self._conditions.flag_slow_windows(per_request_s))
         is_on_some_replicas = times.sum_runs(slow_requests) <= _MOST * times.sum_runs(caller.requests)
-        is_on_some_replicas &= caller.has_own_latency
+        is_on_some_replicas &= caller.has_pod_latency
         is_caller_side = is_on_some_replicas | self._flag_alike(call) | self._flag_starved(times, acute_s)
         return is_caller_side & (times.rise_s > 0)
 

@@ -1,4 +1,4 @@
-"""Write the divided delay of services as rows of `HOURLY_LOSS`.
+"""Write the divided delay of services and functions as rows of `HOURLY_LOSS`.
 
 They leave out the time that an incident or a fit has already counted as its cost. The rows of `SERVICES` have the
 harm that is certain, and those of `RISES` what else exceeds the noise.
@@ -6,8 +6,9 @@ Arrays have one value for each minute of a `Clock`.
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
+from itertools import chain
 from typing import Any, Final
 
 import numpy as np
@@ -22,20 +23,23 @@ from diagnosis.harm.traffic import (
     Measurements,
     Traffic,
     by_hour,
+    group_rows,
     share_of,
     sum_hours,
     sum_nearby_hour,
     sum_runs,
 )
+from diagnosis.harm.usual_level import find_routine, flag_rises
 from diagnosis.place.calls import CallGraph
 from diagnosis.place.services import Origin, Service, divide_delays
+from diagnosis.place.time_parts import WAITING_CAUSES, divide_time
 from featurestore.array_types import Floats, Mask
-from featurestore.arrow_conversion import to_frame
+from featurestore.arrow_conversion import to_frame, to_micros
 from featurestore.numeric.minutes import MINUTES_PER_HOUR, encode_minutes
 from featurestore.records.causes import Cause
 from featurestore.records.finding_parts import SlowRevision
 from featurestore.records.findings import Subject
-from featurestore.records.hourly_loss import HOURLY_LOSS, RISES, SERVICES, Remainder, floor_hour, join_rows
+from featurestore.records.hourly_loss import HOURLY_LOSS, PARTS, RISES, SERVICES, Remainder, floor_hour, join_rows
 from featurestore.records.impact import IMPACT, Spell
 from pipeline.schemas import CALLS
 
@@ -43,6 +47,8 @@ from pipeline.schemas import CALLS
 _MIN_INHERITED: Final = 0.005
 #: The rows may lack a smaller share of a rise, which is within the error of the usual level.
 _MIN_MISSING: Final = 0.1
+#: Fewer cold starts in a row are chance.
+_MIN_COLD_STARTS: Final = 5
 
 _Columns = dict[str, Any]
 
@@ -53,15 +59,18 @@ def measure_services(
     since: datetime,
     revisions: Sequence[SlowRevision] = (),
     calls: pa.Table | None = None,
+    *,
+    with_parts: bool = False,
 ) -> pa.Table:
     """Return the rows of `HOURLY_LOSS` with the sources `SERVICES` and `RISES`, from the hour of a time on.
 
     Args:
-        windows: Rows of `pipeline.schemas.WINDOWS`. Those before `since` supply the usual level.
+        windows: Rows of `pipeline.schemas.WINDOWS`, and sums of runs. Those before `since` supply the usual level.
         loss: The rows of the other sources in the time of the windows.
         since: The time.
         revisions: The slow revisions.
         calls: Rows of `pipeline.schemas.CALLS` in the time of the windows.
+        with_parts: Whether to add the rows of `PARTS`.
     """
     if not len(windows):
         return HOURLY_LOSS.empty_table()
@@ -71,9 +80,16 @@ def measure_services(
     is_harm = pc.field("cause").isin([cause.value for cause in Cause]) & pc.field("last_seen").is_valid()
     harmed = loss.filter(is_harm & ~pc.field("source").isin([SERVICES, RISES]))["victim"].unique().to_pylist()
     called = {name for name in cluster.workloads if graph.read_callers(name)}
-    parts: dict[str, list[_Columns]] = {SERVICES: [], RISES: []}
+    parts: dict[str, list[_Columns]] = {SERVICES: [], RISES: [], PARTS: []}
+    is_fitted = (pc.field("source") == "activations") & (pc.field("cause") == Remainder.TRAFFIC.value)
+    fitted = loss.filter(is_fitted).combine_chunks()
+    fitted_rows = group_rows(fitted, "victim")
+    fitted_hours = to_micros(fitted["hour"]) / 1e6
     for service, callees in divide_delays(cluster, graph, {*serving, *called, *harmed}, loss, revisions):
-        for source, columns in ServiceRows(service, callees).describe():
+        own = ServiceRows(service, callees)
+        for source, columns in chain(
+            own.describe(fitted_hours[fitted_rows[service.name]]), own.describe_parts() if with_parts else ()
+        ):
             if (columns["hour"] >= floor_hour(since).timestamp()).any():
                 parts[source].append(columns)
     rows = pa.concat_tables([join_rows(map(pd.DataFrame, own), source) for source, own in parts.items()])
@@ -106,10 +122,13 @@ class ServiceRows:
         self._callees = callees
         self._parts = merge_paths(service.parts)
 
-    def describe(self) -> Iterator[tuple[str, _Columns]]:
-        """Yield the traffic, and the delay and the failures of each cause, each with its source."""
+    def describe(self, counted_hours: Floats) -> Iterator[tuple[str, _Columns]]:
+        """Yield the traffic, and the delay and the failures of each cause, each with its source.
+
+        The fit of a function has already counted its requests in the `counted_hours`, given in epoch seconds.
+        """
         traffic = self._traffic
-        yield SERVICES, _describe_traffic(self._service.name, traffic)
+        yield SERVICES, _describe_traffic(self._service.name, traffic, counted_hours)
         certain = {
             origin: self._select_inherited(origin, part_s) if origin.calls else self._select_own(origin, part_s)
             for origin, part_s in self._parts.items()
@@ -119,12 +138,65 @@ class ServiceRows:
             certain[rollout] = self._select_own(rollout, 0.0 * traffic.delay_s)
         certain |= self._leave_out_counted(certain)
         for source, delays in ((SERVICES, certain), (RISES, self._select_rises(certain))):
-            yield from ((source, self._describe_delay(*each)) for each in delays.items() if each[1].any())
+            yield from (
+                (source, self._describe_delay(*each, traffic.usual_s)) for each in delays.items() if each[1].any()
+            )
+        if traffic.has_runs:
+            yield from self._describe_starts()
         for origin, errors in self.attribute_failures().items():
             is_certain = sum_nearby_hour(errors) >= IMPACT.failure_share * sum_nearby_hour(traffic.attempts)
             is_certain |= origin.is_known
             for source, part in ((SERVICES, errors * is_certain), (RISES, errors * ~is_certain)):
                 yield source, self._to_rows(origin, part, {"errors": sum_hours(part)})
+
+    def _describe_starts(self) -> Iterator[tuple[str, _Columns]]:
+        """Yield the delay before the runs began. Cold starts that recur each day, and their wait, are routine."""
+        traffic = self._traffic
+        usual_s = traffic.whole.usual * traffic.requests
+        starts = (
+            (Cause.QUEUE, traffic.queue, traffic.scale_runs("cold_queue_s")),
+            (Cause.COLD_STARTS, traffic.cold_starts, traffic.cold_starts.total),
+        )
+        for cause, gauge, cold_s in starts:
+            delay_s = gauge.total - gauge.usual * gauge.weight
+            delay_s *= delay_s >= MIN_SLOWDOWN * usual_s
+            if not delay_s.any():
+                continue
+            routine_s = find_routine(np.minimum(cold_s, delay_s), traffic.requests)
+            spells = (*IMPACT.large_harm, *IMPACT.own_cause_spells)
+            is_certain = self._flag_spells(spells, usual_s + delay_s, usual_s + routine_s, delay_s > 0)
+            has_risen = flag_rises(traffic.whole.total, usual_s, MIN_SLOWDOWN, traffic.clock.window_minutes)
+            is_chance = sum_runs(traffic.scale_runs("cold_runs"), has_risen) < _MIN_COLD_STARTS
+            risen_s = np.maximum(delay_s - cold_s * is_chance, 0.0) * has_risen
+            origin = Origin(Subject(cause, self._service.name))
+            yield SERVICES, self._describe_delay(origin, delay_s * is_certain, usual_s)
+            yield (
+                RISES,
+                self._describe_delay(origin, risen_s * ~is_certain * (risen_s >= MIN_SLOWDOWN * usual_s), usual_s),
+            )
+
+    def describe_parts(self) -> Iterator[tuple[str, _Columns]]:
+        """Yield each part of the time of its requests, with the source `PARTS`."""
+        traffic = self._traffic
+        requests = sum_hours(traffic.requests)
+        if not requests.any():
+            return
+        own = [
+            each
+            for origin, each in self._parts.items()
+            if origin.subject.cause in WAITING_CAUSES and not origin.calls
+        ]
+        caused_s = sum_hours(sum(own, np.zeros(traffic.clock.count)))
+        for kind, (usual_s, actual_s) in divide_time(self._service, sum_hours, caused_s).items():
+            hourly = {
+                "hour": traffic.clock.hours,
+                "requests": requests,
+                "usual_latency_s": usual_s,
+                "latency_s": actual_s,
+            }
+            names = {"victim": self._service.name, "cause": Remainder.TRAFFIC.value, "origin": kind.value}
+            is_used = usual_s + actual_s > 0
+            yield PARTS, names | {"last_seen": np.nan} | {name: values[is_used] for name, values in hourly.items()}
 
     def _leave_out_counted(self, certain: Mapping[Origin, Floats]) -> dict[Origin, Floats]:
         """Reduce the inherited delay from a cause that harmed this service too, to fit the measured delay.
@@ -196,8 +268,8 @@ class ServiceRows:
             case Cause.ROLLOUT:  # Only this stage measures its steady cost.
                 assert estimate
                 part_s = part_s + cost_s - estimate.rise_s
-            case Cause.UNEXPLAINED:
-                part_s = part_s * self._flag_large_harm(2 * part_s > traffic.delay_s)
+            case Cause.UNEXPLAINED | Cause.OWN_WORK:
+                part_s = part_s * self._flag_large_harm(origin.subject.cause)
                 if part_s.any():
                     part_s = part_s * ~self._service.flag_caller_side()
             case Cause.OWN_LOAD:
@@ -223,24 +295,46 @@ class ServiceRows:
         """Flag the minutes that are slower than an ordinary daily cycle makes them."""
         return self._traffic.latency_s >= IMPACT.large_factor * self._traffic.usual_s
 
-    def _flag_large_harm(self, is_counted: Mask) -> Mask:
-        return np.asarray(np.any([self._flag_spells(spell, is_counted) for spell in IMPACT.large_harm], axis=0))
+    def _flag_large_harm(self, cause: Cause) -> Mask:
+        """Flag the large harm that is mostly own work or unexplained, and in which `cause` is the larger of the two.
 
-    def _flag_spells(self, spell: Spell, is_counted: Mask) -> Mask:
-        """Flag the spans of a spell's length that reach its factor as a whole, and in most of their minutes."""
+        Larger inputs that recur each day are routine, and so are runs on a slower type of node. Only a function's
+        inputs can vary without any sign of it.
+        """
         traffic = self._traffic
-        is_slow = is_counted & (traffic.latency_s >= spell.factor * traffic.usual_s) & (traffic.requests > 0)
-        if not is_slow.any():
-            return is_slow
+        work_s, unexplained_s = (
+            self._parts.get(Origin(Subject(each, self._service.name)), 0.0 * traffic.delay_s)
+            for each in (Cause.OWN_WORK, Cause.UNEXPLAINED)
+        )
+        is_counted = 2 * (work_s + unexplained_s) > traffic.delay_s
+        is_function = traffic.has_runs and not traffic.has_pod_latency
+        spells = IMPACT.large_function_harm if is_function and cause is Cause.UNEXPLAINED else IMPACT.large_harm
+        is_large = self._flag_spells(spells, traffic.latency_s, traffic.usual_s, is_counted)
+        is_work = sum_runs(work_s - unexplained_s, is_large) > 0
+        is_large &= is_work == (cause is Cause.OWN_WORK)
+        if is_large.any() and (cause is Cause.OWN_WORK or is_function):
+            baseline = traffic.compare(traffic.sum(traffic.read("baseline_sum_s")), traffic.requests)
+            usual_s = traffic.usual_s * np.exp(baseline.log_rise)
+            usual_s += find_routine(work_s + unexplained_s, traffic.requests)
+            is_large &= self._flag_spells(spells, traffic.latency_s, usual_s, is_counted)
+        return is_large
 
-        def sum_spans(values: Floats | Mask) -> Floats:
-            return np.asarray(sliding_window_view(values, spell.minutes).sum(axis=1))
-
-        is_spell = 2 * sum_spans(is_slow) > sum_spans(traffic.requests > 0)
-        is_spell &= sum_spans(traffic.latency_s) >= spell.factor * sum_spans(traffic.usual_s)
-        is_spell &= sum_spans(traffic.requests) >= IMPACT.min_requests
-        is_spell &= 2 * sum_spans(traffic.requests > 0) > spell.minutes
-        return np.asarray(np.convolve(is_spell, np.ones(spell.minutes)) > 0)
+    def _flag_spells(self, spells: Iterable[Spell], time_s: Floats, usual_s: Floats, is_counted: Mask) -> Mask:
+        """Flag the spans of a spell's length that reach its factor as a whole, and in most of their minutes."""
+        requests = self._traffic.requests
+        is_flagged = np.zeros(len(requests), bool)
+        for spell in spells:
+            is_slow = is_counted & (time_s >= spell.factor * usual_s) & (requests > 0)
+            if not is_slow.any():
+                continue
+            n_slow, n_used, n_requests, span_s, usual_span_s = (
+                sliding_window_view(np.asarray(values, np.float64), spell.minutes).sum(axis=1)
+                for values in (is_slow, requests > 0, requests, time_s, usual_s)
+            )
+            is_spell = (2 * n_slow > n_used) & (span_s >= spell.factor * usual_span_s)
+            is_spell &= (n_requests >= IMPACT.min_requests) & (2 * n_used > spell.minutes)
+            is_flagged |= np.convolve(is_spell, np.ones(spell.minutes)) > 0
+        return is_flagged
 
     def attribute_failures(self) -> dict[Origin, Floats]:
         """Return the added failures that no incident has counted, by origin.
@@ -295,8 +389,7 @@ class ServiceRows:
             for subject, rows in is_slow.items()
         }
 
-    def _describe_delay(self, origin: Origin, delay_s: Floats) -> _Columns:
-        usual_s = self._traffic.usual_s
+    def _describe_delay(self, origin: Origin, delay_s: Floats, usual_s: Floats) -> _Columns:
         is_affected = delay_s > 0
         columns = {
             "request_s": sum_hours(delay_s),
@@ -324,12 +417,13 @@ class ServiceRows:
         }
 
 
-def _describe_traffic(name: str, traffic: Traffic) -> _Columns:
-    has_requests = np.repeat(sum_hours(traffic.requests) > 0, MINUTES_PER_HOUR)
+def _describe_traffic(name: str, traffic: Traffic, counted_hours: Floats) -> _Columns:
+    is_new = np.repeat(~np.isin(traffic.clock.hours, counted_hours), MINUTES_PER_HOUR)
+    has_requests = np.repeat(sum_hours(traffic.requests) > 0, MINUTES_PER_HOUR) & is_new
     totals = {
-        "requests": traffic.requests,
-        "latency_s": traffic.latency_s,
-        "usual_latency_s": traffic.usual_s,
+        "requests": traffic.requests * is_new,
+        "latency_s": traffic.latency_s * is_new,
+        "usual_latency_s": traffic.usual_s * is_new,
         "pod_s": traffic.pod_s,
         "running_s": traffic.cpu_s + traffic.usual_wait_s,
     }

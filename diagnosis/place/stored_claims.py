@@ -4,7 +4,8 @@ import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from diagnosis.place.calls import list_call_claims
-from featurestore.store import incident_queries, queries, window_queries
+from featurestore.store.reads import window_queries
+from featurestore.store.tables import incident_queries, queries
 from interference.windows.claims import ClaimedTime, list_claims
 from pipeline.records import Period
 

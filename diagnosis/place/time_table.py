@@ -7,17 +7,21 @@ from typing import Final
 
 import numpy as np
 
-from diagnosis.harm.traffic import MIN_SLOWDOWN
+from diagnosis.harm.traffic import MIN_SLOWDOWN, share_of
 from diagnosis.place.calls import Call, CallTimes
 from diagnosis.place.services import Service
+from diagnosis.place.time_parts import WAITING_CAUSES, divide_time, list_missing_metrics
 from featurestore.array_types import Floats, Mask
-from featurestore.records.finding_parts import StepKind, TimeChart, TimeStep
+from featurestore.records.breakdown import StepKind, TimeChart, TimeStep
 from featurestore.records.findings import Dependency, Finding, Unexplained
 from featurestore.records.impact import IMPACT
-from featurestore.store.timelines import MAX_POINTS, OTHERS
+from featurestore.store.reads.timelines import MAX_POINTS, OTHERS
+from pipeline.formats import join_names
 
 #: The table and the chart name this many callees of a workload. The others are summed.
 _MAX_CALLEES: Final = 3
+#: A smaller total is an error of rounding.
+_MIN_STEP_S: Final = 1e-9
 
 
 def find_place(service: Service, minutes: Mask, findings: Sequence[Finding]) -> list[str]:
@@ -55,49 +59,78 @@ def _sum_time_in_calls(service: Service, minutes: Mask) -> float:
 
 
 class TimeTable:
-    """The usual and the actual time of a request, divided along a path of calls.
+    """The usual and the actual time of a request, divided into its parts along a path of calls.
 
     Attributes:
-        steps: The rows. There are none if the service has no timed calls.
-        notes: Sentences on why the rows do not add up.
+        steps: The rows.
+        notes: Sentences on what they cannot show.
+
+    Args:
+        service: The workload in question.
+        callees: The workloads that it calls.
+        path: The result of `find_place`.
+        minutes: The range.
+        findings: Those of the service, with their harm in the range.
     """
 
-    def __init__(self, service: Service, callees: Mapping[str, Service], path: list[str], minutes: Mask) -> None:
+    def __init__(
+        self,
+        service: Service,
+        callees: Mapping[str, Service],
+        path: list[str],
+        minutes: Mask,
+        findings: Sequence[Finding],
+    ) -> None:
         self._callees = callees
         self._path = path
-        self._minutes = minutes & ~service.calls.is_missing
+        self._minutes = minutes
         self.notes: list[str] = []
-        self.steps: list[TimeStep] = []
         if service.calls.is_missing[minutes].any():
             self._add_note("No calls were recorded in some minutes, so it is not known where their time went.")
-        requests = self._sum(service.traffic.requests)
-        if requests and any(self._sum(each.duration_s) for each in service.calls.times.values()):
-            self.steps = list(self._divide(service, 0, 1 / requests, 1 / requests))
-            rises = [(step.actual_s - step.usual_s, step.kind.value) for step in self.steps]
-            if path == [service.name] and max(rises)[1] == StepKind.CALLS:
-                self._add_note(
-                    "The calls took longer, but that may have arisen in the caller: only some of its replicas saw"
-                    " it, its calls to unrelated callees rose alike, or it was short of CPU."
-                )
+        caused_s = sum(each.request_s or 0.0 for each in findings if each.cause in WAITING_CAUSES)
+        self.steps = list(self._divide(service, 0, np.full(2, 1 / self._sum(service.traffic.requests)), caused_s))
+        largest = find_largest_rise(self.steps)
+        if path == [service.name] and largest.kind is StepKind.CALLS:
+            self._add_note(
+                "The calls took longer, but that may have arisen in the caller: only some of its replicas saw"
+                " it, its calls to unrelated callees rose alike, or it was short of CPU."
+            )
+        if largest.kind is StepKind.ITSELF and (missing := list(list_missing_metrics(service))):
+            self._add_note(f"The time that was not measured can include {join_names(missing, len(missing))}.")
 
     def _sum(self, values: Floats) -> float:
         return float(values[self._minutes].sum())
 
-    def _divide(self, service: Service, depth: int, usual_scale: float, scale: float) -> Iterator[TimeStep]:
-        """Yield the steps of one workload. The scales convert its totals to the time of one request."""
-        traffic = service.traffic
-        usual_s = self._sum(service.calls.usual_outside_s)
-        outside_s = self._sum(service.calls.outside_s)
-        if min(usual_s / self._sum(traffic.usual_s), outside_s / self._sum(traffic.latency_s)) < -MIN_SLOWDOWN:
-            self._add_note("Some calls run in parallel or in the background, so they add up to more than a request.")
-        yield TimeStep(StepKind.ITSELF, service.name, depth, usual_scale * max(usual_s, 0), scale * max(outside_s, 0))
+    def _divide(self, service: Service, depth: int, scale: Floats, caused_s: float) -> Iterator[TimeStep]:
+        """Yield the steps of one workload. `scale` converts its usual and actual totals to the time of a request."""
+        parts = divide_time(service, lambda values: np.array([self._sum(values)]), np.array([caused_s]))
+        in_calls_s = parts.pop(StepKind.CALLS)
+        for kind, seconds in parts.items():
+            if seconds.sum() > _MIN_STEP_S:
+                yield TimeStep(kind, service.name, depth, *(scale * seconds[:, 0]).tolist())
+        yield from self._divide_calls(service, depth, scale, in_calls_s[:, 0])
 
+    def _divide_calls(self, service: Service, depth: int, scale: Floats, total_s: Floats) -> Iterator[TimeStep]:
+        """Share the usual and the actual `total_s` among the callees."""
+        traffic = service.traffic
+        is_recorded = ~service.calls.is_missing
+        timed_s = np.array(
+            [
+                self._sum((traffic.usual_s - service.calls.usual_outside_s) * is_recorded),
+                self._sum((traffic.latency_s - service.calls.outside_s) * is_recorded),
+            ]
+        )
+        if timed_s[0] > (1 + MIN_SLOWDOWN) * total_s[0]:
+            self._add_note(
+                "Some calls run in parallel or in the background, so each has only its share of a request."
+            )
+        usual_scale, actual_scale = (scale * share_of(total_s, timed_s)).tolist()
         if any(self._sum(each.duration_s * each.is_long_poll) for each in service.calls.times.values()):
             self._add_note("Calls that take far longer than a request, such as long polls, are left out.")
         next_name = self._path[depth + 1] if depth + 1 < len(self._path) else ""
         others = np.zeros(2)
         for number, (call, times) in enumerate(_rank_calls(service, self._minutes, next_name)):
-            is_awaited = ~times.is_long_poll
+            is_awaited = ~times.is_long_poll & is_recorded
             usual_s = self._sum(times.usual_s * is_awaited)
             actual_s = self._sum(times.duration_s * is_awaited)
             if number >= _MAX_CALLEES:
@@ -106,14 +139,19 @@ class TimeTable:
             more_s = self._sum(times.count * times.usual_call_s * is_awaited) - usual_s
             if more_s <= max(IMPACT.own_cause * usual_s, MIN_SLOWDOWN * self._sum(traffic.usual_s)):
                 more_s = 0.0
-            step = TimeStep(StepKind.CALLS, call.callee, depth, usual_scale * usual_s, scale * (actual_s - more_s))
+            more_s = min(more_s, actual_s)
+            step = TimeStep(
+                StepKind.CALLS, call.callee, depth, usual_scale * usual_s, actual_scale * (actual_s - more_s)
+            )
             yield step
             if call.callee == next_name:
                 yield from self._descend(step, times)
             if more_s:
-                yield TimeStep(StepKind.MORE_CALLS, call.callee, depth, 0.0, scale * more_s)
+                yield TimeStep(StepKind.MORE_CALLS, call.callee, depth, 0.0, actual_scale * more_s)
         if others.any():
-            yield TimeStep(StepKind.CALLS, OTHERS, depth, usual_scale * float(others[0]), scale * float(others[1]))
+            yield TimeStep(
+                StepKind.CALLS, OTHERS, depth, usual_scale * float(others[0]), actual_scale * float(others[1])
+            )
 
     def _descend(self, step: TimeStep, times: CallTimes) -> Iterator[TimeStep]:
         """Divide the time of some calls by what their callee measured."""
@@ -122,7 +160,7 @@ class TimeTable:
             return
         traffic = callee.traffic
         requests = self._sum(traffic.requests)
-        totals_s = np.array([self._sum(traffic.usual_s), self._sum(traffic.latency_s)])
+        totals_s = np.array([self._sum(traffic.whole.usual * traffic.requests), self._sum(traffic.whole.total)])
         calls_s = np.array([self._sum(times.count * times.usual_call_s), self._sum(times.duration_s)])
         if not (totals_s.all() and calls_s.all()):
             return
@@ -131,13 +169,20 @@ class TimeTable:
         step_s = np.array([step.usual_s, step.actual_s])
         if not any(each.duration_s.any() for each in callee.calls.times.values()):
             self._add_note("No calls of the last callee were timed, so its own time includes any that it makes.")
-        yield from self._divide(callee, step.depth + 1, *(step_s * measured / totals_s).tolist())
+        estimates = callee.causes.estimates
+        caused_s = sum(self._sum(estimates[each].rise_s) for each in estimates if each.cause in WAITING_CAUSES)
+        yield from self._divide(callee, step.depth + 1, step_s * measured / totals_s, caused_s)
         if not np.allclose(measured, 1.0):
             yield TimeStep(StepKind.NOT_MEASURED, step.workload, step.depth + 1, *(step_s * (1 - measured)).tolist())
 
     def _add_note(self, note: str) -> None:
         if note not in self.notes:
             self.notes.append(note)
+
+
+def find_largest_rise(steps: Sequence[TimeStep]) -> TimeStep:
+    """Return the part of a workload's own table that grew most."""
+    return max((step for step in steps if step.depth == 0), key=lambda step: step.actual_s - step.usual_s)
 
 
 def _rank_calls(service: Service, minutes: Mask, first: str = "") -> list[tuple[Call, CallTimes]]:
@@ -165,7 +210,7 @@ def chart_time(service: Service, minutes: Mask, shown: Mask) -> TimeChart | None
         return np.add.reduceat(values[positions], np.arange(0, len(positions), length))
 
     layers = defaultdict[str, Floats](lambda: np.zeros(clock.count))
-    layers[service.name] = service.calls.outside_s
+    layers[service.name] = service.calls.outside_s + traffic.queue.total + traffic.cold_starts.total
     for number, (call, times) in enumerate(_rank_calls(service, minutes)):
         layers[call.callee if number < _MAX_CALLEES else OTHERS] += times.duration_s * ~times.is_long_poll
     requests = sum_points(traffic.requests)

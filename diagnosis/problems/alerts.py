@@ -18,22 +18,23 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from diagnosis.findings.acceptance import identify_acceptance, list_accepted
-from diagnosis.findings.short_names import omit_kind
 from diagnosis.harm.delay import Delay, FindingGroup, identify_group, measure_delays
 from diagnosis.harm.loss_rows import index_subjects
 from diagnosis.harm.traffic import Measurements
 from diagnosis.incidents.shortage_wording import SHORTAGE_WORDING
 from diagnosis.problems.grouping import is_follower, list_suspects
+from diagnosis.problems.titles import name_own_cause
 from featurestore.numeric.coincidence import MARGIN_S
 from featurestore.numeric.minutes import MINUTES_PER_HOUR
 from featurestore.records.causes import CAUSES, Cause
 from featurestore.records.finding_parts import Severity
-from featurestore.records.findings import Dependency, Finding, Findings, Subject
+from featurestore.records.findings import Dependency, Finding, Findings, NoisyNeighbour, Subject
 from featurestore.records.hourly_loss import SERVICES
 from featurestore.records.impact import IMPACT
 from featurestore.records.incidents import HarmKind, Incident, rank_harm
 from featurestore.records.problems import Alert, AlertName, Problem
 from pipeline.formats import format_share, join_names
+from pipeline.objects.workloads import omit_kind
 from pipeline.workload_names import WorkloadName
 
 #: The loss is dated by the minute, so an incident can appear to end this much before its harm.
@@ -386,6 +387,8 @@ def _describe_cause(problem: Problem, finding: Finding) -> tuple[str, str]:
         cause = omit_kind(finding.culprit) or CAUSES[finding.root_cause].name
         origin = omit_kind(finding.path[-1])
         return "The cause is behind a workload that it calls.", f"The cause is {cause}, at {origin}."
+    if isinstance(finding, NoisyNeighbour) and finding.within_pod:
+        return (f"The cause is {name_own_cause(finding)}.",) * 2
     if problem.culprits == [finding.victim]:
         return ("Its own replicas compete with each other.",) * 2
     if problem.culprits:

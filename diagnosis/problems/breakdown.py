@@ -22,28 +22,32 @@ from diagnosis.harm.loss_rows import select_loss
 from diagnosis.harm.traffic import MIN_SLOWDOWN
 from diagnosis.incidents.history import loss as incident_loss
 from diagnosis.incidents.history.occurrences import select_period, select_victims
+from diagnosis.place.time_table import find_largest_rise
 from diagnosis.problems.grouping import find_coinciding_problem, is_follower, list_problems
 from diagnosis.problems.range_details import RangeDetails, RangeHistory
 from diagnosis.problems.steps import select_steps
-from diagnosis.problems.titles import describe_fact, describe_harm, describe_origin, describe_path, name_origin
-from featurestore.numeric.coincidence import MARGIN_S
-from featurestore.numeric.minutes import MinuteIndex
-from featurestore.records.causes import CAUSES, Cause, IncidentCause
-from featurestore.records.finding_parts import (
-    ActionKind,
-    Breakdown,
-    CauseShare,
-    FactKind,
-    Harm,
-    Severity,
-    Suspect,
+from diagnosis.problems.titles import (
+    describe_fact,
+    describe_harm,
+    describe_origin,
+    describe_path,
+    name_origin,
+    name_own_cause,
 )
+from diagnosis.proofs.changes import ROLLOUT
+from featurestore.numeric.minutes import MinuteIndex
+from featurestore.records.actions import ActionKind
+from featurestore.records.breakdown import Breakdown, CauseShare, StepKind
+from featurestore.records.causes import CAUSES, Cause, IncidentCause
+from featurestore.records.finding_parts import Fact, FactKind, Harm, Severity, Suspect
 from featurestore.records.findings import (
     BUSY_CLUSTER,
+    Crowding,
     Dependency,
     Finding,
     Findings,
     NoisyNeighbour,
+    OwnWork,
     SlowReplica,
     SlowRollout,
     Unexplained,
@@ -76,15 +80,29 @@ _KEYS: Final[Mapping[Cause, str]] = {
     Cause.ROLLOUT: Cause.ROLLOUT.value,
     Cause.DEPENDENCY: Cause.DEPENDENCY.value,
     Cause.OWN_LOAD: Cause.OWN_LOAD.value,
+    Cause.OWN_WORK: Cause.OWN_WORK.value,
+    Cause.QUEUE: Cause.QUEUE.value,
+    Cause.COLD_STARTS: Cause.COLD_STARTS.value,
     Cause.UNEXPLAINED: _UNEXPLAINED,
 }
-_SETTLING_METRIC: Final = (
-    "A metric of the calls that {} makes, such as OpenTelemetry's http.client.request.duration, would show whether it"
-    " waited for another workload."
-)
+#: The words for the part that grew most, after "30 ms more".
+_PARTS: Final = {
+    StepKind.WAITING_TO_START: "waiting to start",
+    StepKind.COLD_START: "in cold starts",
+    StepKind.CALLS: "waiting for {callee}",
+    StepKind.MORE_CALLS: "in additional calls",
+    StepKind.OWN_WORK: "of its own work",
+    StepKind.WAITING: "waiting for {resource}",
+    StepKind.ITSELF: "that no metric shows",
+}
+_RESOURCES: Final = {"cpu": "a CPU", "disk": "a disk", "memory": "memory"}
+#: The parts that name their own cause.
+_CAUSES_OF_PARTS: Final = {StepKind.WAITING_TO_START: Cause.QUEUE, StepKind.COLD_START: Cause.COLD_STARTS}
 _KNOWN_BY_HOUR: Final = "Some of the delay was recorded only by the hour or the day, and is spread evenly over it."
 #: The answer names each cause with this share of the delay.
 _MIN_NAMED_SHARE: Final = 0.2
+#: A fix is dated by the end of its rollout, and a fact by the start.
+_LONGEST_ROLLOUT: Final = timedelta(minutes=10)
 
 
 def explain_range(
@@ -124,7 +142,8 @@ def explain_range(
         neighbours=[each for each in findings.neighbours if each.victim == workload],
         not_assessed=[each for each in findings.not_assessed if each.workload == workload],
     )
-    names = omit_kinds({workload, *shorten_names(findings), *shorten_names(answer)})
+    callees = (step.workload for step in measured.steps if step.workload)
+    names = omit_kinds({workload, *callees, *shorten_names(findings), *shorten_names(answer)})
     main = _find_main_cause(answer.all_causes, measured, names)
     answer = _add_steps(replace(answer, problems=_select_problems(answer, measured, main, steady)), findings)
     breakdown = _build_breakdown(answer, findings, measured, main, names)
@@ -143,19 +162,29 @@ def _has_harm(finding: Finding) -> bool:
 
 def _add_fact(finding: Finding, cluster: Findings, measured: RangeDetails) -> Finding:
     """Give delay without a known cause the main way in which its place differed from the usual in the range."""
-    if not isinstance(finding, Unexplained | Dependency) or (isinstance(finding, Dependency) and finding.linked_id):
+    if not isinstance(finding, Unexplained | OwnWork | Dependency) or (
+        isinstance(finding, Dependency) and finding.linked_id
+    ):
         return finding
     place = finding.path[-1] if isinstance(finding, Dependency) else finding.victim
-    facts = measured.list_facts(place)
+    facts = _list_leads(place, cluster, measured)
     if facts is None:
         return finding
-    fixes = [each.change for each in cluster.all_causes if each.change and each.is_solved]
-    earliest = measured.measured.since - timedelta(seconds=MARGIN_S)
-    if any(each.target == place and earliest <= each.at <= measured.measured.until for each in fixes):
-        facts = [each for each in facts if each.kind is not FactKind.ROLLOUT]  # That rollout is no lead.
     since, until = measured.period.since, measured.period.until
     periods = [(start, end) for start, end in finding.periods if start < until and end > since]
     return replace(finding, fact=next(iter(facts), None), periods=periods)
+
+
+def _list_leads(place: str, cluster: Findings, measured: RangeDetails) -> list[Fact] | None:
+    """Return what changed in a workload, without a rollout that was a proven fix, which a reader might undo."""
+    facts = measured.list_facts(place)
+    if facts is None:
+        return None
+    fixes = [each.change for each in cluster.all_causes if each.change and each.is_solved]
+    times = [each.at for each in fixes if each.target in (place, "")]
+    return [
+        fact for fact in facts if not any(fact.at and -ROLLOUT <= at - fact.at <= _LONGEST_ROLLOUT for at in times)
+    ]
 
 
 def _had_parted(finding: Finding, period: Period) -> bool:
@@ -253,7 +282,7 @@ def _build_breakdown(
     elif measured.mean_s is None and not failures:
         sentence = f"the latency of {name} was not measured"
     else:
-        reason = _describe_reason(main, measured, names) if main else ""
+        reason = _describe_rise(main, measured, names)
         if main and _has_rival(main, answer.all_causes, names):
             reason = reason.replace("mainly ", "partly ", 1)
         sentence = f"{name} {', and '.join(filter(None, [failures, _describe_latency(measured, reason)]))}"
@@ -276,9 +305,6 @@ def _build_breakdown(
         elif others := _list_slow_together(main, cluster):
             slow = join_workloads(others, names, 2)
             summary += f" At the same times, {slow} slowed down too, possibly because of a shared backend."
-        has_no_lead = main.cause is Cause.UNEXPLAINED and not shortage
-        if (related or has_no_lead) and measured.mean_s and not measured.has_timed_calls:
-            notes.insert(0, _SETTLING_METRIC.format(name))
     return Breakdown(
         workload=workload,
         summary=summary,
@@ -286,10 +312,10 @@ def _build_breakdown(
         until=measured.measured.until,
         mean_latency_s=measured.mean_s,
         usual_latency_s=measured.usual_s,
-        steps=measured.table.steps if measured.table else [],
+        steps=measured.steps,
         chart=measured.draw_chart(),
         place=place,
-        facts=measured.list_facts(place or workload) if measured.is_slower or failures else None,
+        facts=_list_leads(place or workload, cluster, measured) if measured.is_slower or failures else None,
         main_cause=_find_key(main) if main else None,
         lost_s=lost_s,
         shares=list(_list_shares(answer.all_causes, names)),
@@ -300,8 +326,8 @@ def _build_breakdown(
 
 
 def _explain_latencies(answer: Findings, measured: RangeDetails) -> Iterator[str]:
-    """Yield a note if the problems have another usual latency than the summary."""
-    if not measured.usual_s:
+    """Yield a note if the problems have other latencies than the summary."""
+    if not (measured.usual_s and measured.mean_s):
         return
     usual = format_duration(measured.usual_s)
     ids = {name for problem in answer.problems for name in problem.findings}
@@ -309,8 +335,11 @@ def _explain_latencies(answer: Findings, measured: RangeDetails) -> Iterator[str
     if any(format_duration(usual_s) != usual for usual_s, _ in shown.values()):
         yield (
             f"The usual {usual} is that of all requests. A problem starts from another figure if it counts only the"
-            " replicas or the minutes that it affected."
+            " replicas, the tasks or the minutes that it affected, or leaves out the usual wait before a run."
         )
+    mean = format_duration(measured.mean_s)
+    if any(format_duration(slowed_s) != mean for _, slowed_s in shown.values()):
+        yield f"The {mean} is the mean of the whole range. A problem counts only its own cause, at its worst."
 
 
 def _sum_by_problem(findings: Sequence[Finding]) -> dict[str, float]:
@@ -377,17 +406,36 @@ def _describe_related(problem: Problem, names: Names) -> str:
     return f"possibly related, because it happened at the same times: {event}"
 
 
-def _describe_reason(main: Finding, measured: RangeDetails, names: Names) -> str:
-    """Return the phrase on the main cause or, if that is unknown, on the place and its main fact."""
+def _describe_rise(main: Finding | None, measured: RangeDetails, names: Names) -> str:
+    """Return the phrases on the part of the time that grew most, and on the main cause. Either may be missing."""
+    if not measured.steps:
+        return _describe_reason(main, names) if main else ""
+    step = find_largest_rise(measured.steps)
+    resource = "a CPU" if main and main.cause is Cause.CPU_LIMIT else _RESOURCES.get(main.resource if main else "")
+    callee = names[step.workload] if step.workload and not isinstance(main, Dependency) else "its callees"
+    words = _PARTS[step.kind].format(resource=resource or "a CPU, a disk or memory", callee=callee)
+    part = f"with {format_duration(step.actual_s - step.usual_s)} more {words}"
+    if cause := _CAUSES_OF_PARTS.get(step.kind):
+        facts = measured.list_facts(measured.workload) or ()
+        kind = FactKind.COLD_STARTS if cause is Cause.COLD_STARTS else FactKind.CONCURRENCY
+        detail = "".join(f" ({fact.text})" for fact in facts if fact.kind is kind)
+        if cause is Cause.COLD_STARTS:
+            return f"{part}, mainly because {'more runs started cold' if detail else 'they took longer'}{detail}"
+        return f"{part}, mainly because of {CAUSES[cause].name}{detail}"
+    if main and not isinstance(main, Unexplained):
+        return f"{part}, {_describe_reason(main, names)}"
+    fact = describe_fact(main) if main else ""
+    if step.kind is StepKind.ITSELF:
+        return f"{part}, {'mainly ' if main else ''}for an unknown reason{fact}"
+    return f"{part}, but no cause of that was found{fact}"
+
+
+def _describe_reason(main: Finding, names: Names) -> str:
     if isinstance(main, Dependency):
         return f"mainly because of its calls: {describe_path(main, names)}"
-    if not isinstance(main, Unexplained):
-        return f"mainly because of {_name_cause(main, names)}"
-    if not (measured.is_slower and measured.has_timed_calls):
+    if isinstance(main, Unexplained):
         return f"mainly for an unknown reason{describe_fact(main)}"
-    if measured.path == [measured.workload]:
-        return f"mainly within the service itself, for an unknown reason{describe_fact(main)}"
-    return "for an unknown reason; neither the service itself nor one of its calls clearly has most of that time"
+    return f"mainly because of {_name_cause(main, names)}{describe_fact(main)}"
 
 
 def _has_rival(main: Finding, findings: Sequence[Finding], names: Names) -> bool:
@@ -401,6 +449,8 @@ def _name_cause(finding: Finding, names: Names) -> str:
     subject = finding.subject
     if isinstance(finding, Dependency):
         return f"its calls to {describe_origin(finding, names)}"
+    if isinstance(finding, Crowding) and finding.source:
+        return finding.source
     if finding.problem_subject == BUSY_CLUSTER and not finding.incidents:
         return CAUSES[Cause.CROWDING].name
     if isinstance(finding, SlowRollout) and finding.revisions:
@@ -408,7 +458,7 @@ def _name_cause(finding: Finding, names: Names) -> str:
     if isinstance(finding, SlowReplica) and finding.origin:
         return f"its replicas on the nodes where {finding.origin}"
     if subject.aggressor:
-        return "its other replicas" if subject.aggressor == finding.victim else names[subject.aggressor]
+        return name_own_cause(finding) if subject.aggressor == finding.victim else names[subject.aggressor]
     name = finding.origin if finding.cause is Cause.OUTSIDE_PODS and finding.origin else CAUSES[finding.cause].name
     return f"{name} ({subject.node})" if subject.node else name
 

@@ -9,7 +9,7 @@ from msgspec.structs import asdict
 from diagnosis.problems.published import decode_plan, encode_plan
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import EVENTS
-from featurestore.store.queries import query_arrow
+from featurestore.store.tables.queries import query_arrow
 
 _STATE_FIELDS = ("state", "since", "first_seen", "last_seen", "needs_action")
 _FIELDS = ("id", "resource", "severity", "impact", "is_background", "slowdown", "incidents", *_STATE_FIELDS)

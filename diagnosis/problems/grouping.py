@@ -19,7 +19,7 @@ from diagnosis.findings.ranking import shorten_names
 from diagnosis.harm.course import PLANNED_FOR
 from diagnosis.harm.impact import is_only_estimated
 from diagnosis.place.dependencies import link_dependency
-from diagnosis.problems.titles import write_title
+from diagnosis.problems.titles import write_details, write_title
 from featurestore.array_types import Floats
 from featurestore.numeric.coincidence import (
     MIN_AGREEMENT,
@@ -28,8 +28,9 @@ from featurestore.numeric.coincidence import (
     measure_agreement,
     to_periods,
 )
+from featurestore.records.actions import ActionKind
 from featurestore.records.causes import CAUSES, Cause, Scope
-from featurestore.records.finding_parts import ActionKind, FactKind, FindingState, Severity
+from featurestore.records.finding_parts import FactKind, FindingState, Severity
 from featurestore.records.findings import (
     BUSY_CLUSTER,
     MANY_NEIGHBOURS,
@@ -53,6 +54,7 @@ from featurestore.records.findings import (
     UnknownCause,
     is_unfelt_restart,
 )
+from featurestore.records.impact import IMPACT
 from featurestore.records.incidents import LASTING, HarmKind, Incident, SharedResource
 from featurestore.records.problems import Problem
 from pipeline.formats import Names
@@ -238,7 +240,9 @@ class _Causes:
         if finding.cause is Cause.OWN_LOAD or finding.resource:
             return ""
         during = self._find_shortage(slow)
-        return during if during or finding.cause is Cause.UNKNOWN else self.find_coinciding(slow)
+        if during or finding.cause in (Cause.UNKNOWN, Cause.COLD_STARTS, Cause.OWN_WORK):
+            return during
+        return self.find_coinciding(slow)
 
     def _find_shortage(self, slow: Floats) -> str:
         """A shortage can do its harm in a part of its time, so it may be longer than the slow periods."""
@@ -320,7 +324,52 @@ def _slow_down_together(one: Finding, other: Finding, minutes: Mapping[str, set[
 
 def add_problems(findings: Findings) -> Findings:
     """Fill in `Findings.problems`."""
+    findings = _join_rises(findings)
     return replace(findings, problems=group_problems(findings))
+
+
+def _join_rises(findings: Findings) -> Findings:
+    """Make a short rise without a cause a possible consequence of the shortage that began and ended with it."""
+    rises = [each for each in findings.other_causes if isinstance(each, Unexplained) and each.is_uncertain]
+    rises = [each for each in rises if each.periods and not each.part_of and (each.impact or 0.0) >= IMPACT.own_cause]
+    if not rises:
+        return findings
+    causes = _Causes(
+        [each for each in findings.all_causes if each.incidents and not each.is_background], findings.incidents
+    )
+    joined: dict[str, OtherCause] = {}
+    for rise in rises:
+        if problem := causes.find_coinciding(to_periods(rise.periods)):
+            joined[rise.id] = replace(rise, part_of=problem, is_consequence=True, is_background=False)
+    return replace(findings, other_causes=[joined.get(each.id, each) for each in findings.other_causes])
+
+
+def list_leading(members: Sequence[Finding]) -> list[Finding]:
+    """Return those of a problem's findings that have its cause. The others have only joined it by their times."""
+    own = [each for each in members if not each.is_consequence] or list(members)
+    followers = {each.id for each in own if is_follower(each)}
+    followers |= {each.id for each in own if isinstance(each, Dependency) and each.linked_id in followers}
+    return [each for each in own if each.id not in followers] or own
+
+
+def hide_harmless(findings: Findings, assessed: Findings) -> Findings:
+    """Unset ``is_current`` of the problems whose cause did no harm in the range that the findings report.
+
+    A problem that was only estimated when the cluster was `assessed`, as next to a steady neighbour, is in all.
+    """
+    measured = {finding.id for finding in assessed.all_causes if finding.harm.has_loss}
+    estimated = {
+        finding.id for finding in assessed.all_causes if is_only_estimated(finding) and finding.state.is_open
+    }
+    by_id = {finding.id: finding for finding in findings.all_causes}
+    marked = []
+    for problem in findings.problems:
+        leading = list_leading([by_id[name] for name in problem.findings])
+        ids = {each.id for each in leading}
+        is_steady = bool(ids & estimated) and not ids & measured
+        has_harm = is_steady or any(each.harm.has_loss for each in leading)
+        marked.append(problem if has_harm else replace(problem, is_current=False))
+    return replace(findings, problems=marked)
 
 
 def group_problems(findings: Findings) -> list[Problem]:
@@ -334,6 +383,10 @@ def list_problems(findings: Findings, selected: Iterable[Finding]) -> list[Probl
     for finding in sorted(selected, key=_rank_finding, reverse=True):
         groups[finding.problem_id].append(finding)
     for group in groups.values():
+        leading = list_leading(group)
+        if len(leading) < len(group) and not any(each.harm.has_loss for each in leading):
+            ids = {each.id for each in leading}
+            group.sort(key=lambda each: each.id not in ids)
         if any(each.is_solved and not each.is_consequence for each in group):
             group.sort(key=lambda each: (each.is_consequence, each.is_withdrawn, _is_small_rest(each)))
     names = shorten_names(findings)
@@ -413,6 +466,9 @@ def _sum_up(
         if (each.is_consequence, each.is_withdrawn) == (worst.is_consequence, worst.is_withdrawn)
     ]
     own = [each for each in own if not is_follower(each)] or own
+    leading = list_leading(group)
+    if not any(each.harm.has_loss for each in leading):  # Their callers' small delay must not rename the problem.
+        own = [each for each in own if each in leading] or own
     harmed = [each for each in own if each.harm.has_loss or is_only_estimated(each)] or own
     crowd = _list_crowd(harmed)
     culprits = [] if _is_from_load(worst) else _unique(map(_find_culprit, own))
@@ -441,7 +497,7 @@ def _sum_up(
         consequences=[each.id for each in consequences],
         incidents=_unique(name for each in group for name in each.incidents),
     )
-    return replace(problem, title=write_title(problem, harmed, names))
+    return replace(problem, title=write_title(problem, harmed, names), details=write_details(harmed, names))
 
 
 def _find_state(findings: Sequence[Finding]) -> FindingState:

@@ -10,7 +10,7 @@ from diagnosis.problems.published import list_functions, read_plots
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import RETENTION
 from featurestore.snapshot import Snapshot
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.registry import models
 from pipeline.records import Period
 
@@ -29,8 +29,8 @@ def save_plots(store: Store, snapshot: Snapshot, cluster: str, findings: Finding
     documents = {(victim, aggressor): document for victim, aggressor, document in earlier}
 
     def draw(selected: Sequence[NoisyNeighbour], period: Period) -> None:
-        of_services = [finding for finding in selected if finding.victim not in functions]
-        of_functions = [finding for finding in selected if finding.victim in functions]
+        of_functions = [each for each in selected if each.is_of_function or each.victim in functions]
+        of_services = [each for each in selected if each not in of_functions]
         plots = build_plots(store, cluster, period, of_services, of_functions)
         documents.update({pair: msgspec.json.encode(plot).decode() for pair, plot in plots.items()})
 

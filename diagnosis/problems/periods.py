@@ -12,11 +12,11 @@ import pyarrow.compute as pc
 from diagnosis.harm.course import Span, join_spans
 from diagnosis.harm.loss_rows import index_subjects, select_causes, select_loss
 from diagnosis.incidents.history import loss as incident_loss
-from diagnosis.problems.grouping import is_follower
+from diagnosis.problems.grouping import list_leading
 from featurestore.arrow_conversion import to_floats
 from featurestore.numeric.minutes import MinuteIndex
 from featurestore.records.causes import Cause
-from featurestore.records.findings import Dependency, Finding, Findings
+from featurestore.records.findings import Finding, Findings
 from featurestore.records.problems import Problem
 from pipeline.records import Period
 
@@ -26,6 +26,7 @@ _MAX_FINDINGS: Final = 5
 _IGNORED_SHARE: Final = 0.05
 #: A pause is left out if it is shorter than this share of the report's period, which limits the number of periods.
 _MIN_PAUSE_SHARE: Final = 0.01
+_MINUTE: Final = timedelta(minutes=1)
 
 
 def list_harm_periods(findings: Findings, problems: Sequence[Problem], loss: pa.Table) -> dict[str, list[Span]]:
@@ -44,9 +45,10 @@ def list_harm_periods(findings: Findings, problems: Sequence[Problem], loss: pa.
         spans[problem_id].append(span)
     for problem in problems:
         ids = set(problem.incidents)
-        spans[problem.id] += [(each.start, each.last_seen) for each in findings.incidents if each.id in ids]
-    for problem in problems:
-        if last := find_last_harm(findings, problem):  # That may be among the calmest minutes, but the card names it.
+        incidents = [(each.start, each.last_seen) for each in findings.incidents if each.id in ids]
+        last = find_last_harm(findings, problem)
+        spans[problem.id] = list(_add_incidents(spans[problem.id], incidents, last))
+        if last:  # That may be among the calmest minutes, but the card names it.
             spans[problem.id] = [(start, min(end, last)) for start, end in [*spans[problem.id], (last, last)]]
     return {problem.id: _join_within(spans[problem.id], period) for problem in problems}
 
@@ -58,15 +60,31 @@ def find_last_harm(findings: Findings, problem: Problem) -> datetime | None:
 
 
 def _list_own(findings: Findings, problem: Problem) -> list[Finding]:
-    """Return the findings that have a problem's cause. The others have only joined it because of their times."""
-    ids = set(problem.findings).difference(problem.consequences)
+    ids = set(problem.findings)
     by_id = {finding.id: finding for finding in findings.all_causes if finding.id in ids}
-    followers = {name for name, finding in by_id.items() if is_follower(finding)}
-    followers |= {
-        name for name, each in by_id.items() if isinstance(each, Dependency) and each.linked_id in followers
-    }
-    members = [by_id[name] for name in problem.findings if name in by_id]
-    return [each for each in members if each.id not in followers] or members
+    return list_leading([by_id[name] for name in problem.findings if name in by_id])
+
+
+def _add_incidents(minutes: Iterable[Span], incidents: Sequence[Span], last: datetime | None) -> Iterator[Span]:
+    """Yield the exact times of some incidents, and those runs of whole minutes of loss that they do not touch."""
+    touched = []
+    for start, end in incidents:
+        stop = _floor_minute(end - timedelta.resolution) + _MINUTE
+        touched.append((_floor_minute(start), stop))
+        yield start, last if last and start < end < last <= stop else end
+    touched = join_spans(touched)
+    for start, end in minutes:
+        for first, stop in touched:
+            if first < end and start < stop:
+                if start < first:
+                    yield start, first
+                start = stop
+        if start < end:
+            yield start, end
+
+
+def _floor_minute(at: datetime) -> datetime:
+    return at.replace(second=0, microsecond=0)
 
 
 def _list_lossy_minutes(

@@ -31,10 +31,9 @@ from featurestore.records.findings import Findings
 from featurestore.records.hourly_loss import DAY, SERVICES, Remainder, floor_hour
 from featurestore.records.incidents import Incident
 from featurestore.records.sampling import describe_sampling
-from featurestore.records.traced_workloads import merge_traced_pairs
 from featurestore.records.verdicts import Signal
 from featurestore.schemas import describe_usable_share
-from featurestore.snapshot import Snapshot, iter_rows
+from featurestore.snapshot import Snapshot, iter_rows, read_subjects
 from pipeline.formats import capitalize
 from pipeline.records import Period
 
@@ -50,8 +49,7 @@ _TABLES: Final = (
     "node_causes",
     "functions",
     "baselines",
-    "traced_functions",
-    "traced_pairs",
+    "subjects",
 )
 
 
@@ -170,11 +168,11 @@ def read_plots(snapshot: Snapshot, cluster: str, victim: str = "") -> dict[tuple
 
 
 def list_functions(snapshot: Snapshot, cluster: str) -> set[str]:
-    """Return the functions of a cluster, including former ones that the model remembers as victims."""
+    """Return the functions of a cluster that have no workload, including former ones that the model remembers."""
     profiled = _select_cluster(snapshot, "functions", cluster)["function"]
     pairs = _select_cluster(snapshot, "pairs", cluster)
     victims = pairs["victim"].filter(pairs["signal"].is_null())
-    return {*profiled.to_pylist(), *victims.unique().to_pylist()}
+    return {*profiled.to_pylist(), *victims.unique().to_pylist()} - read_subjects(snapshot, cluster).workloads
 
 
 def find_data_end(snapshot: Snapshot, cluster: str) -> datetime | None:
@@ -244,18 +242,15 @@ def _list_workloads(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
     """Return the assessments. A function is assessed from its activations, even if its pods report no latency."""
     workloads = to_frame(tables["workload_assessments"])
     assessed = workloads[workloads["assessed"]]
-    summaries = to_frame(tables["workload_summaries"].select(["workload", "assessed", "reason"]))
-    functions = _profile_functions(tables).index
+    summaries = to_frame(tables["workload_summaries"].select(["workload", "assessed", "reason", "signal"]))
+    functions = _profile_functions(tables).index.difference(pd.Index(tables["subjects"]["function"].to_pylist()))
+    has_runs = summaries["workload"].isin(tables["subjects"]["workload"].to_pylist())
+    functions = functions.union(pd.Index(summaries["workload"][has_runs & summaries.pop("signal").eq("activations")]))
     unfitted = summaries[summaries["workload"].isin(functions) & summaries["assessed"].eq(False)].assign(
         assessed=False
     )
     fitted = pd.DataFrame({"workload": functions.difference(pd.Index(unfitted["workload"])), "assessed": True})
-    of_functions = pd.concat([fitted, unfitted])
-    if owners := {
-        row["function"]: row["workload"] for row in iter_rows(tables["traced_functions"]) if row["workload"]
-    }:
-        of_functions["workload"] = [owners.get(name, name) for name in of_functions["workload"]]
-    return pd.concat([assessed, of_functions, workloads]).drop_duplicates("workload")
+    return pd.concat([assessed, fitted, unfitted, workloads]).drop_duplicates("workload")
 
 
 def _list_latency_metrics(snapshot: Snapshot, cluster: str) -> dict[str, str]:
@@ -283,7 +278,7 @@ def _for_all_node_types(table: pa.Table) -> pd.DataFrame:
 
 
 def _select_tables(snapshot: Snapshot, cluster: str) -> dict[str, pa.Table]:
-    return merge_traced_pairs({name: _select_cluster(snapshot, name, cluster) for name in _TABLES})
+    return {name: _select_cluster(snapshot, name, cluster) for name in _TABLES}
 
 
 def _select_cluster(snapshot: Snapshot, name: str, cluster: str) -> pa.Table:

@@ -15,20 +15,22 @@ import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from diagnosis.causes.division import select_estimates
-from diagnosis.harm.loss_rows import cut_loss, list_functions, select_traffic
-from diagnosis.harm.traffic import MIN_SLOWDOWN, Measurements
+from diagnosis.harm.loss_rows import cut_loss, list_functions, select_loss, select_traffic
+from diagnosis.harm.traffic import MIN_SLOWDOWN, Measurements, add_runs
 from diagnosis.harm.usual_level import REACH
-from diagnosis.place.calls import CallGraph
+from diagnosis.place.calls import CallGraph, add_traced_calls
 from diagnosis.place.services import Service
 from diagnosis.place.time_table import TimeTable, chart_time, find_place
 from featurestore.array_types import Mask
 from featurestore.arrow_conversion import decode_dictionaries, to_floats, to_frame, to_micros
 from featurestore.numeric.minutes import to_minute
-from featurestore.records.finding_parts import Fact, SlowRevision, TimeChart
+from featurestore.records.breakdown import StepKind, TimeChart, TimeStep
+from featurestore.records.finding_parts import Fact, SlowRevision
 from featurestore.records.findings import UNKNOWN_BACKEND, Finding, Findings, SlowRollout, Subject
-from featurestore.records.hourly_loss import DAY, HOUR, floor_hour
+from featurestore.records.hourly_loss import DAY, HOUR, HOURLY_LOSS, floor_hour
 from featurestore.records.impact import IMPACT
-from featurestore.store import queries, window_queries
+from featurestore.store.reads import run_sums, window_queries
+from featurestore.store.tables import loss_queries, queries
 from pipeline.formats import format_duration
 from pipeline.records import Period
 from pipeline.schemas import CALLS
@@ -48,11 +50,13 @@ class RangeHistory:
         windows: Rows of `pipeline.schemas.WINDOWS`, with at least the workload, its callees and their culprits.
         calls: Rows of `pipeline.schemas.CALLS`.
         kernels: The kernel release of each node, as far as it is known.
+        parts: The workload's rows of `featurestore.records.hourly_loss.PARTS`.
     """
 
     windows: pa.Table
     calls: pa.Table = field(default_factory=CALLS.empty_table)
     kernels: Mapping[str, str] = field(default_factory=dict)
+    parts: pa.Table = field(default_factory=HOURLY_LOSS.empty_table)
 
 
 def choose_reference(length: timedelta) -> timedelta:
@@ -88,15 +92,22 @@ def read_range_history(
     is. Other foreign workloads count only towards the usage of their nodes.
     """
     calls = decode_dictionaries(queries.read_calls(con, cluster, period.since, period.until))
+    pending = {workload}
+    read: set[str] = set()
+    while pending:  # Spans are read only for the workloads that it reaches.
+        calls = add_traced_calls(calls, run_sums.sum_calls(con, cluster, period, pending))
+        read |= pending
+        pending = CallGraph(calls).list_reached([workload]) - read
     if is_visible:
         calls = _hide_foreign_calls(calls, is_visible)
     names = CallGraph(calls).list_reached([workload])
+    activations = run_sums.sum_activations(con, cluster, period, set(filter(is_visible, names)))
     names |= {each.aggressor for each in findings.findings if each.victim in names}
     names = set(filter(is_visible, names))
     windows = window_queries.read_workloads(con, cluster, period, names)
-    activations = window_queries.sum_activations(con, cluster, period, workload)
-    windows = pa.concat_tables([decode_dictionaries(windows), activations], promote_options="permissive")
-    return RangeHistory(windows, calls, queries.read_kernels(con, cluster))
+    windows = add_runs(decode_dictionaries(windows), activations)
+    parts = loss_queries.read_parts(con, cluster, workload, period)
+    return RangeHistory(windows, calls, queries.read_kernels(con, cluster), parts)
 
 
 def _hide_foreign_calls(calls: pa.Table, is_visible: Callable[[str], bool]) -> pa.Table:
@@ -134,7 +145,7 @@ class RangeDetails:
         unadjusted_s: The plain mean and its usual value, if a changed mix of requests raised it.
         attempts: The number of requests, including the failed ones, if the latency was measured.
         path: The workloads from this one to the place, or none if there is no place.
-        table: Where the time went, if the range was slower.
+        steps: Where the time went, if the range was slower.
         steady_s: The clear costs that this workload and the place have at other times too.
         steady_shares: The same as shares of their usual time.
         notes: Sentences on what limits the answer.
@@ -158,7 +169,7 @@ class RangeDetails:
         self.unadjusted_s: tuple[float, float] | None = None
         self.attempts = 0.0
         self.path: list[str] = []
-        self.table: TimeTable | None = None
+        self.steps: list[TimeStep] = []
         self.steady_s: dict[Subject, float] = {}
         self.steady_shares: dict[Subject, float] = {}
         self.notes: list[str] = []
@@ -169,7 +180,7 @@ class RangeDetails:
         windows, calls = _drop_outside(history, period)
         own = windows.filter(pc.field("workload") == workload)
         if not len(own) or pc.min(own["time"]).as_py() >= period.until:
-            self._read_hours(cut_loss(traffic.filter(pc.field("victim") == workload), period))
+            self._read_hours(cut_loss(traffic.filter(pc.field("victim") == workload), period), history.parts)
             return
         cluster = Measurements(windows, traffic)
         graph = CallGraph(calls)
@@ -187,7 +198,7 @@ class RangeDetails:
         else:
             self._services = {}
 
-    def _read_hours(self, traffic: pa.Table) -> None:
+    def _read_hours(self, traffic: pa.Table, parts: pa.Table) -> None:
         """The record outlasts the windows."""
         requests, latency_s, usual_s = (
             np.nansum(to_floats(traffic[name])) for name in ("requests", "latency_s", "usual_latency_s")
@@ -198,6 +209,19 @@ class RangeDetails:
         self.mean_s = float(latency_s / requests)
         self.usual_s = float(usual_s / requests)
         self.notes.append("The windows of that time have expired, so these latencies are the means of whole hours.")
+        rows = to_frame(
+            select_loss(parts, self.period).select(["hour", "origin", "requests", "usual_latency_s", "latency_s"])
+        )
+        if rows["hour"].nunique() < len(traffic["hour"].unique()):  # Older releases stored no parts.
+            return
+        means = (
+            rows.groupby("origin")[["usual_latency_s", "latency_s"]].sum()
+            / rows.groupby("hour")["requests"].max().sum()
+        )
+        self.usual_s, self.mean_s = means.sum().tolist()
+        for kind in (each for each in StepKind if each in means.index and self.is_slower):
+            name = "" if kind is StepKind.CALLS else self.workload
+            self.steps.append(TimeStep(kind, name, 0, *means.loc[kind.value].tolist()))
 
     def _select_minutes(self) -> Mask:
         traffic = self._service.traffic
@@ -224,9 +248,7 @@ class RangeDetails:
         service = self._service
         traffic = service.traffic
         minutes = self._minutes
-        requests = float(traffic.requests[minutes].sum())
-        self.mean_s = float(traffic.latency_s[minutes].sum()) / requests
-        self.usual_s = float(traffic.usual_s[minutes].sum()) / requests
+        self.usual_s, self.mean_s = traffic.whole.compare(minutes) or (0.0, 0.0)
         self.attempts = float(traffic.attempts[minutes].sum())
         self._compare_mix(self.mean_s / self.usual_s if self.usual_s else 1.0)
         if np.count_nonzero(traffic.requests[~minutes]) < IMPACT.usual_quantile * np.count_nonzero(traffic.requests):
@@ -237,8 +259,9 @@ class RangeDetails:
             self.notes.append("It has no latency metric, so these are the times that its callers measured.")
         if self.is_slower:
             self.path = find_place(service, minutes, findings)
-            self.table = TimeTable(service, self._services, self.path, minutes)
-            self.notes += self.table.notes
+            table = TimeTable(service, self._services, self.path, minutes, findings)
+            self.steps = table.steps
+            self.notes += table.notes
         for each in filter(None, map(self._services.get, dict.fromkeys([self.workload, *self.path[-1:]]))):
             if each.name not in self._functions:  # A function's usual latency has no cost of neighbours in it.
                 self._add_steady_costs(each)
@@ -271,11 +294,6 @@ class RangeDetails:
         """Whether the range as a whole was slower than usual."""
         return bool(self.mean_s and self.usual_s and self.mean_s > (1 + MIN_SLOWDOWN) * self.usual_s)
 
-    @property
-    def has_timed_calls(self) -> bool:
-        """Whether any of its calls were timed."""
-        return bool(self._services) and any(times.duration_s.any() for times in self._service.calls.times.values())
-
     def list_facts(self, workload: str) -> list[Fact] | None:
         """Return what changed in this workload or in a callee, or None if it has no windows."""
         service = self._services.get(workload)
@@ -293,7 +311,7 @@ class RangeDetails:
             return []
         traffic = self._service.traffic
         threshold_s = max((1 + IMPACT.own_cause) * self.usual_s, (self.usual_s + self.mean_s) / 2)
-        periods = traffic.clock.list_periods(traffic.latency_s > threshold_s * traffic.requests).T
+        periods = traffic.clock.list_periods(traffic.whole.total > threshold_s * traffic.requests).T
         times = [(_to_time(start), _to_time(end)) for start, end in periods]
         return [(start, end) for start, end in times if end > self.measured.since and start < self.measured.until]
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from featurestore.records.finding_parts import Action
+from featurestore.records.actions import Action
 from featurestore.records.findings import Findings
 
 

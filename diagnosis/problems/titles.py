@@ -1,5 +1,6 @@
 """The sentences that say who did what to whom. The table of causes has their patterns."""
 
+import re
 from collections.abc import Iterator, Sequence
 from typing import Final
 
@@ -9,7 +10,7 @@ from diagnosis.findings.harm import find_main_origin
 from diagnosis.harm.impact import has_slow_tail
 from diagnosis.incidents.shortage_wording import SHORTAGE_WORDING
 from featurestore.records.causes import CAUSES, Cause, Crowd, IncidentCause
-from featurestore.records.finding_parts import ContentionKind, Fact, FactKind, Harm, Severity
+from featurestore.records.finding_parts import ContentionKind, Fact, FactKind, Harm, PodConflict, Severity
 from featurestore.records.findings import (
     BUSY_CLUSTER,
     Crowding,
@@ -19,6 +20,7 @@ from featurestore.records.findings import (
     NoisyNeighbour,
     OvercommittedNode,
     OwnCause,
+    OwnWork,
     SlowRollout,
     Unexplained,
 )
@@ -45,9 +47,13 @@ from pipeline.workload_names import FOREIGN_WORKLOAD
 
 #: Seconds of waiting per second of CPU time.
 WAIT_UNIT: Final = "s per CPU second"
+#: The name under which a team sees a foreign workload.
+_ALIAS: Final = re.compile(rf"({FOREIGN_WORKLOAD}) \((\w+)\)", re.IGNORECASE)
 #: The next step for a workload that was slow for no known reason, by the kind of its main fact.
 _ADVICE: Final = {
     FactKind.EXITS: "Find out why the pods of {} exited.",
+    FactKind.CONCURRENCY: "Find out why the runs of {} had to wait.",
+    FactKind.COLD_STARTS: "Find out why {} started cold more often.",
     FactKind.ROLLOUT: "Check what the last rollout of {} changed.",
     FactKind.REPLICAS: "Find out why {} had fewer replicas.",
     FactKind.THROTTLING: "Review the CPU limits of {}, including those of its sidecars.",
@@ -60,6 +66,13 @@ _ADVICE: Final = {
     FactKind.CALLS: "Find out why {} made more calls, such as retries.",
     FactKind.CPU_TIME: "Find out why the requests of {} needed more CPU time.",
 }
+#: The facts that a title mentions, because they suggest the fix. The details of a problem have the figures of any.
+_CIRCUMSTANCES: Final = {
+    FactKind.ROLLOUT: "after a rollout",
+    FactKind.THROTTLING: "while its CPU limit throttled it",
+    FactKind.CPU_LIMIT: "near its CPU limit",
+    FactKind.MEMORY_LIMIT: "near its memory limit",
+}
 
 
 def advise_on_place(place: str, fact: Fact | None) -> str:
@@ -69,6 +82,23 @@ def advise_on_place(place: str, fact: Fact | None) -> str:
     return (
         f"Look at {place} and the network to it: locks, slow queries, its own backends, or a change at those times."
     )
+
+
+def advise_on_part(finding: Finding, name: str) -> str:
+    """Say what to do about runs that waited to start, about cold starts, or about a workload's own work."""
+    if finding.cause is Cause.QUEUE:
+        return (
+            f"Let more runs of {name} start at once: raise its limit on concurrency or its maximum scale, or on"
+            " OpenWhisk the invokers' userMemory."
+        )
+    if finding.cause is Cause.COLD_STARTS:
+        return f"Keep warm pods of {name}, by a minimum scale or a longer idle time, or make its start shorter."
+    kind = finding.fact.kind if isinstance(finding, OwnWork) and finding.fact else None
+    if kind is FactKind.MEMORY_LIMIT:
+        return f"Raise the memory limit of {name}, or restart and profile it: it may be busy collecting garbage."
+    if kind is FactKind.ROLLOUT:
+        return _ADVICE[kind].format(name)
+    return f"Profile {name} at such times, and compare its inputs with the usual ones."
 
 
 def advise_on_service(service: str, fact: Fact | None) -> str:
@@ -81,11 +111,18 @@ def advise_on_service(service: str, fact: Fact | None) -> str:
 
 
 def write_title(problem: Problem, findings: Sequence[Finding], names: Names) -> str:
-    """Return the title of a problem, given its own findings, the most urgent first."""
+    """Return one sentence without brackets on a problem, given its own findings, the most urgent first."""
+    return _ALIAS.sub(r"\1 with the ID \2", _describe_problem(problem, findings, names))
+
+
+def _describe_problem(problem: Problem, findings: Sequence[Finding], names: Names) -> str:
     worst = findings[0]
     if worst.is_withdrawn:
         victims = join_workloads(problem.victims, names, 1)
-        return f"The data no longer shows that {name_cause(worst, names)} harmed {victims}."
+        cause_name, qualifier = _split_cause(worst, names)
+        if qualifier:
+            cause_name += f", {'due to' if isinstance(worst, Dependency) else 'on'} {qualifier},"
+        return f"The data no longer shows that {cause_name} harmed {victims}."
     n_others = len(problem.victims) - 1
     more = f"; {count_noun(n_others, 'more victim')}" if n_others else ""
     if problem.cause is Cause.CROWDING:
@@ -94,11 +131,14 @@ def write_title(problem: Problem, findings: Sequence[Finding], names: Names) -> 
         return _describe_busy_cluster(problem, worst, names)
     if isinstance(worst, Dependency):
         effect = describe_problem_effect(worst)
-        return f"{names[worst.victim]} waited for {describe_origin(worst, names)}: {effect}{more}."
+        callee = describe_origin(replace(worst, fact=None), names)
+        circumstance = "" if worst.origin_cause else _name_circumstance(worst)
+        return f"{names[worst.victim]} waited for {callee}{circumstance}: {effect}{more}."
     findings = [finding for finding in findings if not isinstance(finding, Dependency)]
     worst = replace(worst, origin=find_main_origin(findings))
     is_on_single_nodes = all(isinstance(finding, NodeFinding) for finding in findings)
-    if worst.problem_subject == BUSY_CLUSTER and not (is_on_single_nodes or worst.harm.is_disruptive):
+    has_place = is_on_single_nodes or (worst.harm.is_disruptive and problem.nodes)
+    if worst.problem_subject == BUSY_CLUSTER and not has_place:
         return _describe_busy_cluster(problem, worst, names)
     if isinstance(worst, NoisyNeighbour):
         return f"{_describe_pair(worst, problem.nodes, names)}{more}."
@@ -113,12 +153,50 @@ def write_title(problem: Problem, findings: Sequence[Finding], names: Names) -> 
         sentence = f"Requests of {join_workloads(harmed, names, 1)} failed for {origin}"
     elif cause is Cause.UNEXPLAINED and len(harmed) > 1:
         sentence = f"{join_workloads(harmed, names, 1)} were slow together for {origin}"
-    sentence += describe_fact(worst) + _describe_crowd(worst, names)
+    sentence += _name_circumstance(worst) + _describe_crowd(worst, names)
     if problem.suspects:
-        sentence += f" (suspect: {join_workloads(problem.suspects, names, 2)})"
+        conjunction = "but" if cause in (Cause.UNKNOWN, Cause.UNEXPLAINED) else "and"
+        role = "is a suspect" if len(problem.suspects) == 1 else "are suspects"
+        sentence += f", {conjunction} {join_workloads(problem.suspects, names, 2)} {role}"
     n_callers = len(problem.victims) - len(harmed)
     callers = f"; {count_noun(n_callers, 'caller')} waited" if n_callers else ""
     return f"{sentence}: {describe_problem_effect(whole)}{callers}."
+
+
+def write_details(findings: Sequence[Finding], names: Names) -> str:
+    """Return the sentences that follow a problem's title, or "", given the same findings as `write_title`."""
+    worst = findings[0]
+    if worst.is_withdrawn:
+        return ""
+    sentences = []
+    if fact := _read_fact(worst):
+        place = worst.path[-1] if isinstance(worst, Dependency) else worst.victim
+        when = " when it last happened" if len(getattr(worst, "periods", ())) > 1 else ""
+        sentences.append(f"What changed in {names[place]}{when}: {fact.text}.")
+    if isinstance(worst, Crowding) and worst.source == Crowd.FULL_NODES and worst.full_at:
+        sentences.append(f"A node is full at {describe_capacity(worst.full_at)}.")
+    conflict = worst.within_pod if isinstance(worst, NoisyNeighbour) else None
+    if conflict and worst.worst_times and conflict.latency_s and conflict.latency_s == worst.worst_times.latency_s:
+        sentences.append(f"The latencies are those of {conflict.victims[0]}, in all the data that was learned.")
+    if remark := explain_severity(worst):
+        has_others = any(each.victim != worst.victim for each in findings)
+        sentences.append(f"For {names[worst.victim]}, this is {remark}." if has_others else f"This is {remark}.")
+    return " ".join(sentences)
+
+
+def _read_fact(finding: Finding) -> Fact | None:
+    """Return the main fact about the place of harm that has no known cause."""
+    if isinstance(finding, Dependency) and finding.origin_cause:
+        return None
+    return finding.fact if isinstance(finding, Dependency | OwnWork | Unexplained) else None
+
+
+def _name_circumstance(finding: Finding) -> str:
+    fact = _read_fact(finding)
+    if fact is None or fact.kind not in _CIRCUMSTANCES:
+        return ""
+    when = ", most recently" if len(getattr(finding, "periods", ())) > 1 else ""
+    return f"{when} {_CIRCUMSTANCES[fact.kind]}"
 
 
 def _describe_crowd(finding: Finding, names: Names) -> str:
@@ -127,12 +205,12 @@ def _describe_crowd(finding: Finding, names: Names) -> str:
         return ""
     clause = f", which ran short of {_name_resource(finding) or SharedResource.CPU.label}"
     members = [member.workload for member in finding.crowd] or finding.underrequested
-    return f"{clause} (most usage: {join_workloads(members, names, 3)})" if members else clause
+    return f"{clause}, used mostly by {join_workloads(members, names, 3)}" if members else clause
 
 
 def describe_fact(finding: Finding) -> str:
     """Return the main fact about the place of harm without a known cause, in brackets, or ""."""
-    if not isinstance(finding, Dependency | Unexplained) or finding.fact is None:
+    if not isinstance(finding, Dependency | OwnWork | Unexplained) or finding.fact is None:
         return ""
     return f" (when it last happened: {finding.fact.text})" if len(finding.periods) > 1 else f" ({finding.fact.text})"
 
@@ -154,6 +232,8 @@ def describe_origin(finding: Dependency, names: Names) -> str:
         clause = "which was killed at its own memory limit"
     elif CAUSES[finding.origin_cause].party is IncidentCause.OWN:
         clause = f"which lost pods because of {CAUSES[finding.origin_cause].name}"
+    elif finding.origin_cause is Cause.OWN_WORK:
+        clause = f"which needed {CAUSES[Cause.OWN_WORK].name}"
     elif finding.origin_cause is Cause.SLOW_REPLICA:
         clause = "which had a slow replica"
     else:
@@ -181,16 +261,17 @@ def describe_callers(problem: Problem, findings: Sequence[Finding], names: Names
 def _describe_busy_cluster(problem: Problem, worst: Finding, names: Names) -> str:
     sentence = _fill_sentence(worst, Cause.CROWDING, problem.victims, [], CAUSES[Cause.CROWDING].name, names)
     if problem.crowd:
-        sentence += f" (most CPU load: {join_workloads(problem.crowd, names, 2)})"
+        sentence += f", with most CPU load from {join_workloads(problem.crowd, names, 2)}"
     return f"{sentence}: {describe_problem_effect(worst)}."
 
 
 def _describe_function_crowd(problem: Problem, worst: Finding, names: Names) -> str:
     if isinstance(worst, Crowding) and worst.source == Crowd.FULL_NODES:
-        cause = f"full nodes (full at {describe_capacity(worst.full_at)})" if worst.full_at else worst.source
+        cause = worst.source
     elif len(problem.crowd) > 2:
         first, second = (names[name] for name in problem.crowd[:2])
-        cause = f"{len(problem.crowd):,} neighbours together (most by {first} and {second})"
+        doubt = "probably " if isinstance(worst, Crowding) else ""  # No pair with its members was found.
+        cause = f"{len(problem.crowd):,} neighbours together, {doubt}most of all {first} and {second}"
     else:
         cause = f"neighbours, probably {join_workloads(problem.crowd, names, 2)}" if problem.crowd else "neighbours"
     were = "was" if len(problem.victims) == 1 else "were"
@@ -206,10 +287,7 @@ def describe_capacity(full_at: tuple[int, int]) -> str:
 
 
 def describe_problem_effect(finding: Finding) -> str:
-    """Say what a finding's whole problem did to its victim: "41 → 302 ms for 60 min", "OOM-killed 3 times".
-
-    If the size of a delay did not set the severity, a further clause says what did.
-    """
+    """Say what a finding's whole problem did to its victim: "41 → 302 ms for 60 min", "OOM-killed 3 times"."""
     harm = finding.harm
     times = finding.worst_times
     if times is None or finding.is_solved or not harm.has_loss:
@@ -219,13 +297,21 @@ def describe_problem_effect(finding: Finding) -> str:
     if harm.is_disruptive:
         is_large = harm.request_s and (finding.impact or 0.0) >= IMPACT.warning
         return ", ".join([*_list_disruptions(harm), *([delay] if is_large else [])])
-    remark = times.remark
+    return delay
+
+
+def explain_severity(finding: Finding) -> str:
+    """Return a clause on what set the severity of a delay if its size did not, or on its share of requests, or ""."""
+    harm = finding.harm
+    if finding.worst_times is None or finding.is_solved or not harm.has_loss or harm.is_disruptive:
+        return ""
+    remark = finding.worst_times.remark
     shares = finding.slow_request_shares if isinstance(finding, NoisyNeighbour) else None
     is_small = (finding.impact or 0.0) < IMPACT.warning and not remark
     is_raised = finding.severity is Severity.WARNING and (is_small or not harm.request_s)
     if is_raised and shares and has_slow_tail(finding):
-        remark = f"a warning, because slow requests rose: {format_share_change(*shares)}"
-    return f"{delay} ({remark})" if remark else delay
+        return f"a warning, because slow requests rose: {format_share_change(*shares)}"
+    return remark
 
 
 def name_origin(finding: Finding) -> str:
@@ -285,7 +371,7 @@ def _describe_pair(pair: NoisyNeighbour, nodes: Sequence[str], names: Names) -> 
     victim = names[pair.victim]
     aggressor = names[pair.aggressor].replace(FOREIGN_WORKLOAD, capitalize(FOREIGN_WORKLOAD))
     if pair.worst and pair.worst.culprit.runs >= PILED_UP_RUNS:
-        aggressor += f" ({pair.worst.culprit.runs} runs at once)"
+        aggressor += f", with {pair.worst.culprit.runs} runs at once,"
     harm = pair.harm
     effect = describe_problem_effect(pair)
     resource = _name_resource(pair)
@@ -297,7 +383,9 @@ def _describe_pair(pair: NoisyNeighbour, nodes: Sequence[str], names: Names) -> 
         return f"{aggressor} took {shortage}, and {victim} was {effect}"
     means = f" through {resource}" if resource and _is_resource_confirmed(pair) else ""
     if pair.origin:
-        means += f" ({pair.origin})"
+        means += f" by {pair.origin}"
+    if pair.within_pod:
+        return f"{describe_pod_conflict(pair.within_pod, victim)}: {effect}"
     if is_own:
         action = "harmed each other" if _is_disruptive(pair) else "slowed each other down"
         return f"The replicas of {victim} {action}{means}: {effect}"
@@ -306,20 +394,41 @@ def _describe_pair(pair: NoisyNeighbour, nodes: Sequence[str], names: Names) -> 
     return sentence if pair.is_solved else f"{sentence}: {effect}"
 
 
+def describe_pod_conflict(conflict: PodConflict, workload: str) -> str:
+    """Say which functions harm each other within the pods of a workload."""
+    if not conflict.victims:
+        return f"Concurrent runs of {workload} slowed each other down within one pod"
+    victims = " and ".join(conflict.victims) if len(conflict.victims) == 2 else join_names(conflict.victims, 2)
+    return f"{conflict.culprit} slowed down {victims} within the pods of {workload}"
+
+
+def name_own_cause(finding: Finding) -> str:
+    """Name the cause of the harm that a workload does to itself."""
+    conflict = finding.within_pod if isinstance(finding, NoisyNeighbour) else None
+    if conflict is None:
+        return "its other replicas"
+    return f"{conflict.culprit} in its own pods" if conflict.victims else "concurrent runs in its own pods"
+
+
 def name_cause(finding: Finding, names: Names) -> str:
     """Name a finding's aggressor, or its other cause with its node or its related workload."""
+    cause, qualifier = _split_cause(finding, names)
+    return f"{cause} ({qualifier})" if qualifier else cause
+
+
+def _split_cause(finding: Finding, names: Names) -> tuple[str, str]:
+    """Return the name of a cause, and its node, the cause behind its calls, or ""."""
     subject = finding.subject
     if subject.aggressor:
-        return names[subject.aggressor]
+        return names[subject.aggressor], ""
     if isinstance(finding, Dependency):
         calls = f"calls to {' → '.join(names[name] for name in finding.path[1:])}"
         if finding.culprit:
-            return f"{calls} ({names[finding.culprit]})"
-        return f"{calls} ({CAUSES[finding.origin_cause].name})" if finding.origin_cause else calls
+            return calls, names[finding.culprit]
+        return calls, CAUSES[finding.origin_cause].name if finding.origin_cause else ""
     if isinstance(finding, Crowding) and finding.source:
-        return finding.source
-    cause = CAUSES[finding.cause].name
-    return f"{cause} ({subject.node})" if subject.node else cause
+        return finding.source, ""
+    return CAUSES[finding.cause].name, subject.node
 
 
 def _is_resource_confirmed(finding: NoisyNeighbour) -> bool:
@@ -355,19 +464,17 @@ def describe_effect(finding: Finding) -> str:
 
 
 def describe_part(finding: Finding) -> str:
-    """Apply `describe_effect`, and add the latencies of the title if other causes of the problem added to them."""
-    effect = describe_effect(finding)
+    """Say what a finding did. A delay has the figures of its problem's title, and the finding's share of it."""
+    times = finding.worst_times
     harm = finding.harm
-    whole_s = finding.worst_times and finding.worst_times.latency_s
-    if finding.is_background or not (whole_s and harm.usual_latency_s and harm.latency_s):
+    if not (times and times.latency_s and times.share and harm.latency_s) or finding.is_solved:
+        return describe_effect(finding)
+    usual_s, slowed_s = times.latency_s
+    whole = replace(harm, seconds=times.seconds, usual_latency_s=usual_s, latency_s=slowed_s)
+    effect = describe_effect(replace(finding, harm=whole))
+    if times.share == 1 or not _differ(usual_s, slowed_s):
         return effect
-    whole = format_duration_change(*whole_s)
-    if whole == format_duration_change(harm.usual_latency_s, harm.latency_s):
-        return effect
-    # Other causes can add mildly delayed requests, and so lower the mean.
-    is_larger = whole_s[1] / whole_s[0] > harm.latency_s / harm.usual_latency_s
-    scope = "all causes of the problem" if is_larger else "mean of all requests that the problem delayed"
-    return f"{effect} ({scope}: {whole})"
+    return f"{effect}; this cause has {format_share(times.share)} of that delay"
 
 
 def describe_harm(harm: Harm) -> str:

@@ -16,7 +16,7 @@ from diagnosis.facts.circumstances import (
 )
 from diagnosis.proofs.changes import ROLLOUT
 from diagnosis.proofs.selection import FixTests
-from featurestore.records.finding_parts import BaselineCheck, FindingOutcome, SideEffect
+from featurestore.records.baseline import BaselineCheck, FindingOutcome, SideEffect
 from featurestore.records.findings import (
     Finding,
     Findings,

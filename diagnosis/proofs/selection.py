@@ -19,8 +19,8 @@ from diagnosis.harm.traffic import Measurements
 from diagnosis.place.dependencies import group_callers
 from diagnosis.proofs.changes import ROLLOUT, is_undone, read_sizes, select_changes
 from diagnosis.proofs.comparison import FixTest
+from featurestore.records.actions import Action, ActionKind
 from featurestore.records.causes import Cause
-from featurestore.records.finding_parts import Action, ActionKind
 from featurestore.records.findings import Dependency, Finding, Findings
 from featurestore.records.hourly_loss import DAY, HOUR, floor_hour
 from featurestore.records.incidents import Incident

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from diagnosis.findings.joining import join_statuses
 from diagnosis.findings.status import Case, decide_status
 from diagnosis.harm.course import Course
+from featurestore.records.actions import Action
 from featurestore.records.causes import Cause
-from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Dependency, Finding, Findings, Subject, identify_slow_callee, show_path
 from pipeline.workload_names import WorkloadName
 

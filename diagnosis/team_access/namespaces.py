@@ -29,13 +29,9 @@ from diagnosis.problems import published
 from diagnosis.problems.grouping import join_findings
 from diagnosis.team_access import visible_fields
 from diagnosis.team_access.foreign_callees import hide_callees, identify_for_caller
+from featurestore.records.actions import Action, ActionKind, Alternative
 from featurestore.records.causes import Cause
-from featurestore.records.finding_parts import (
-    Action,
-    ActionKind,
-    Alternative,
-    Harm,
-)
+from featurestore.records.finding_parts import Harm
 from featurestore.records.findings import (
     Crowding,
     Dependency,
@@ -61,13 +57,13 @@ from featurestore.records.problems import Alert
 from featurestore.records.proofs import ChangeKind, KnownChange, Proof, redact_receipt
 from featurestore.records.risks import Risk
 from featurestore.records.verdicts import Verdict
-from featurestore.snapshot import TABLES, Snapshot, empty_snapshot, iter_rows, map_function_namespaces
-from pipeline.inventory import Inventory
+from featurestore.snapshot import TABLES, Snapshot, empty_snapshot, iter_rows, map_function_namespaces, read_subjects
+from pipeline.monitoring.inventory import Inventory
 from pipeline.records import Period
 from pipeline.workload_names import FOREIGN_WORKLOAD, WorkloadName
 
 #: The tables with one workload in each row, and the column that names it.
-_WORKLOAD_TABLES: Final = {"workload_summaries": "workload", "functions": "function"}
+_WORKLOAD_TABLES: Final = {"workload_summaries": "workload", "operations": "workload", "functions": "function"}
 _ROLES: Final = ("victim", "aggressor")
 #: The changes of these actions say nothing about any workload but their targets.
 _RESIZE_ACTIONS: Final = (
@@ -145,8 +141,8 @@ def map_function_teams(snapshot: Snapshot, cluster: str) -> dict[str, str]:
     # The loss is kept for longer than the activations.
     loss = snapshot["hourly_loss"]
     is_of_function = pc.and_(pc.equal(loss["source"], "activations"), pc.equal(loss["cluster"], cluster))
-    traced = snapshot["traced_functions"].filter(pc.field("cluster") == cluster)["workload"].to_pylist()
-    functions.update(set(loss["victim"].filter(is_of_function).unique().to_pylist()).difference(traced))
+    functions.update(loss["victim"].filter(is_of_function).unique().to_pylist())
+    functions -= read_subjects(snapshot, cluster).workloads
     return dict.fromkeys(functions, "") | map_function_namespaces(snapshot, cluster)
 
 
@@ -209,7 +205,9 @@ def select_harm(snapshot: Snapshot, namespace: Namespace) -> Snapshot:
 def select_namespace(snapshot: Snapshot, namespace: Namespace) -> Snapshot:
     """Keep the workloads, pairs, losses and incidents that involve a namespace. This hides nothing."""
     tables = {name: namespace.select_rows(snapshot[name], column) for name, column in _WORKLOAD_TABLES.items()}
-    tables |= {name: namespace.select_rows(snapshot[name], *_ROLES) for name in ("pairs", "pair_plots")}
+    for name in ("pairs", "operation_pairs", "pair_plots"):
+        tables[name] = namespace.select_rows(snapshot[name], *_ROLES)
+    tables["subjects"] = snapshot["subjects"]  # The pairs name the operations of other namespaces too.
     return dataclasses.replace(snapshot, tables={**select_harm(snapshot, namespace).tables, **tables})
 
 
@@ -246,11 +244,16 @@ def restrict_snapshot(snapshot: Snapshot, namespace: Namespace, period: Period |
     view = _TeamView(snapshot, namespace)
     tables = {
         "workload_summaries": _keep_columns(selected["workload_summaries"], visible_fields.WORKLOAD_COLUMNS),
+        "operations": _keep_columns(selected["operations"], visible_fields.WORKLOAD_COLUMNS),
+        "subjects": namespace.select_rows(snapshot["subjects"], "workload"),
         "functions": _keep_columns(selected["functions"], visible_fields.FUNCTION_COLUMNS),
     }
     pods = namespace.select_rows(snapshot["placements"], "workload").filter(pc.field("namespace") == namespace.name)
     tables["placements"] = _keep_columns(pods, visible_fields.POD_COLUMNS)
     tables["pairs"] = view.show_pairs(selected["pairs"])
+    # A pair with a foreign workload is shown only for the two workloads as a whole.
+    own_pairs = namespace.select_rows(namespace.select_rows(selected["operation_pairs"], "victim"), "aggressor")
+    tables["operation_pairs"] = view.show_pairs(own_pairs)
     tables["hourly_loss"] = view.show_loss(selected["hourly_loss"])
     plots = [view.show_plot(row) for row in iter_rows(namespace.select_rows(selected["pair_plots"], "victim"))]
     tables["pair_plots"] = view.rename_rows(pa.Table.from_pylist(plots, TABLES["pair_plots"]))

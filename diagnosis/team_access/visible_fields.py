@@ -70,6 +70,7 @@ OWN_LOSS: Final = (
     "remote_slowdown",
     "measured_hours",
     "last_met",
+    "within_pod",
 )
 #: The harm to a foreign victim: its slowdown, and the pods that it lost.
 FOREIGN_HARM: Final = ("last_seen", "slowdown", "kills", "evictions", "node_losses", "restarts")
@@ -116,6 +117,9 @@ WORKLOAD_COLUMNS: Final = (
     "interference_class",
     "class_source",
     "class_reason",
+    "class_basis",
+    "version",
+    "earlier_class",
     "noisy_probability",
     "sensitive_probability",
 )

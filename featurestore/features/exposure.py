@@ -94,6 +94,31 @@ def sweep_exposure(
     return _concatenate(parts, functions)
 
 
+def measure_total_exposure(node: Ids, start: Ints, end: Ints, is_marked: Mask, is_needed: Mask | None) -> Floats:
+    """Return each activation's exposure to all marked ones together, which is far cheaper than `sweep_exposure`.
+
+    The result is 0 without a node (-1), and where `is_needed` is false. No activation may end before it starts.
+    """
+    exposure = np.zeros(len(node))
+    is_marked = is_marked & (node >= 0) & (end > start)
+    if not is_marked.any():
+        return exposure
+    # The nodes follow each other on one time axis. Only an absurd end exceeds its share of that axis.
+    order, _ = group_by_code(node + 1)
+    span = 4 * _MAX_SPAN_US // (int(node.max()) + 1)
+    shift = node.astype(np.int64) * span - start.min()
+    since = start + shift
+    until = np.clip(end, start + 1, start.min() + span) + shift
+    marked = order[is_marked[order]]
+    running = StepFunction.from_units(since[marked], until[marked], np.ones(len(marked), np.int64))
+    is_measured = node >= 0 if is_needed is None else is_needed & (node >= 0)
+    rows = order[is_measured[order]]
+    length = until[rows] - since[rows]
+    overlap = running.integral(until[rows]) - running.integral(since[rows]) - is_marked[rows] * length
+    exposure[rows] = overlap / length
+    return exposure
+
+
 def to_matrix(exposure: Exposure, shape: tuple[int, int]) -> sparse.csr_array:
     """Return a matrix with one row per activation, in which several exposures of one activation are added up.
 
@@ -176,16 +201,20 @@ def _sweep_node(members: Ids, start: Ints, end: Ints, function: Ids, weight: Int
         overlap = running.integral(until) - running.integral(since) - own_weight * length[nearby]
         met = np.flatnonzero(overlap > 0)
         others_at_end = running.units_before(until[met]) - own_weight[met]
-        columns.append((nearby[met], lowest + place[met], overlap[met] / length[nearby[met]], others_at_end))
+        # Small types, because a crowded node has an entry for nearly every activation and function.
+        column = (lowest + place[met]).astype(_index_type(functions))
+        end_counts = np.minimum(others_at_end, _MAX_END_COUNT).astype(np.uint16)
+        columns.append((nearby[met].astype(np.int32), column, overlap[met] / length[nearby[met]], end_counts))
 
     row, column, values, end_counts = map(np.concatenate, zip(*columns, strict=True))
+    del columns
     by_row = np.argsort(row, kind="stable")
     return Exposure(
         rows=members,
-        indptr=np.searchsorted(row[by_row], np.arange(len(members) + 1)),
-        indices=column[by_row].astype(_index_type(functions)),
+        indptr=np.append(0, np.cumsum(np.bincount(row, minlength=n))),
+        indices=column[by_row],
         values=values[by_row],
-        end_counts=np.minimum(end_counts[by_row], _MAX_END_COUNT).astype(np.uint16),
+        end_counts=end_counts[by_row],
     )
 
 

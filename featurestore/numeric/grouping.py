@@ -29,6 +29,31 @@ def expand_ranges(first: _AnyInts, lengths: _AnyInts) -> Ints:
     return indices
 
 
+class SortedCodes:
+    """An index of non-negative codes, for queries about ranges ``first[i]:stop[i]`` of their rows."""
+
+    #: A binary search costs about as much as counting this many rows.
+    _ROWS_PER_SEARCH = 10
+
+    def __init__(self, code: Ids) -> None:
+        self._code = code
+        self._order, offsets = group_by_code(code)
+        self._n_codes = len(offsets) - 1
+        self._keys = code[self._order].astype(np.int64) * len(code) + self._order
+
+    def find(self, code: Ids, first: Ints, stop: Ints) -> Ids:
+        """Return the rows of each range that have its code."""
+        low, high = np.searchsorted(self._keys, code.astype(np.int64) * len(self._code) + np.array([first, stop]))
+        return self._order[expand_ranges(low, high - low)]
+
+    def count(self, first: Ints, stop: Ints) -> Ints:
+        """Count each code in all ranges together."""
+        if (stop - first).sum() <= self._ROWS_PER_SEARCH * len(first) * self._n_codes:
+            return np.bincount(self._code[expand_ranges(first, stop - first)], minlength=self._n_codes)
+        base = np.arange(self._n_codes)[:, None] * len(self._code)
+        return np.sum(np.searchsorted(self._keys, base + stop) - np.searchsorted(self._keys, base + first), axis=1)
+
+
 def search_in_groups(
     group: _AnyInts, time: Ints, query_group: _AnyInts, query_time: Ints, side: Literal["left", "right"]
 ) -> Ints:

@@ -105,3 +105,23 @@ def _invert_triangle(lower: Floats) -> Floats:
 def invert_positive_definite(matrix: Floats) -> Floats:
     """Invert a symmetric positive definite matrix. See `Cholesky` for the treatment of singular matrices."""
     return Cholesky(matrix).inverse()
+
+
+def widen_likelihood(
+    precision: Floats, shift: Floats, variance: Floats, common_sd: Floats | float = 0.0
+) -> tuple[Floats, Floats]:
+    """Add errors to a normal likelihood, whose precision may be singular.
+
+    Args:
+        precision: The inverse covariance of the estimates, shape (p, p).
+        shift: The precision times the estimates, shape (p,).
+        variance: The variance of a further, independent error of each estimate, shape (p,).
+        common_sd: The standard deviation of an error that all estimates share, for each or for all.
+
+    Returns:
+        The new precision and shift.
+    """
+    widening = precision * variance + np.sum(precision * common_sd, axis=1, keepdims=True) * common_sd
+    widening.flat[:: len(shift) + 1] += 1.0
+    solved = np.linalg.solve(widening, np.column_stack([shift, precision]))
+    return (solved[:, 1:] + solved[:, 1:].T) / 2, solved[:, 0]

@@ -12,7 +12,7 @@ from contextlib import contextmanager, nullcontext
 
 from featurestore.numeric.linalg import single_threaded_blas
 from pipeline.errors import PermanentError
-from pipeline.heap import collect_garbage_rarely
+from pipeline.process.heap import collect_garbage_rarely
 
 
 def map_ordered[Item, Result](

@@ -1,8 +1,12 @@
-"""The wait for a CPU that a node's load predicts.
+"""The wait for a CPU that a node's load, or one neighbour, predicts.
 
 References:
     Sakasegawa, Ann. Inst. Statist. Math. 29 (1977) 67 (the mean wait in a queue with several servers).
+    Kleinrock, J. ACM 14 (1967) 242 (processor sharing). Scarf, in Studies in the Mathematical Theory of Inventory and
+    Production (1958) 201 (the mean excess of a random load).
 """
+
+from typing import NamedTuple
 
 import numpy as np
 
@@ -33,6 +37,33 @@ def predict_stretch(busy_cores: Floats, capacity: Floats, inflation: float) -> F
     power = _find_power(np.maximum(capacity, 1.0))
     cpu_time = np.exp(inflation * utilisation)
     return np.asarray(cpu_time + utilisation**power + (power + inflation * cpu_time) * (load - utilisation))
+
+
+class NodeLoad(NamedTuple):
+    """Each node's cores, those that are usually busy, and those that pods other than functions keep busy."""
+
+    capacity: Floats
+    busy: Floats
+    busy_with_others: Floats
+
+
+def predict_sharing(victim_cores: Floats, culprit_cores: Floats, nodes: NodeLoad) -> Floats:
+    """Return by how much one run of a culprit slows a victim through the CPU, on average over the nodes.
+
+    The cores are those that each uses while it runs alone: 0.3 is one thread that waits 70 % of the time, and 2 is
+    two threads. Threads that exceed the node's cores share them equally, and the other pods' threads come and go at
+    random. `predict_stretch` cannot serve here. It describes many small requests, and would slow two threads on two
+    idle cores.
+    """
+    capacity, _, background = (np.reshape(values, (-1, *[1] * np.ndim(victim_cores))) for values in nodes)
+
+    def stretch(threads: Floats) -> Floats:
+        excess = threads + background - capacity
+        return np.asarray(1.0 + (excess + np.sqrt(excess**2 + background)) / (2.0 * capacity))
+
+    threads = np.maximum(victim_cores, 1.0)
+    both_run = stretch(threads + np.maximum(culprit_cores, 1.0)) / stretch(threads) - 1.0
+    return np.asarray(np.minimum(victim_cores, 1.0) * np.minimum(culprit_cores, 1.0) * both_run.mean(axis=0))
 
 
 def _find_power(capacity: Floats) -> Floats:

@@ -49,6 +49,11 @@ class Cause(StrEnum):
     REMOVAL = auto()
     #: Like `UNEXPLAINED_EXIT`, for batch work.
     LONE_EXIT = auto()
+    #: Runs waited longer for a free slot or pod.
+    QUEUE = auto()
+    COLD_STARTS = auto()
+    #: Each request needed more CPU time, and neither the node nor a rollout explains that.
+    OWN_WORK = auto()
 
 
 class Crowd(StrEnum):
@@ -119,7 +124,7 @@ class CauseRow:
         return self.scope is not None
 
 
-_ON_NODES: Final = "{victims} {were} {harmed} by {cause} ({nodes})"
+_ON_NODES: Final = "{victims} {were} {harmed} on {nodes} by {cause}"
 _AT_LIMIT: Final = "{victims} reached {cause}"
 
 CAUSES: Final[Mapping[Cause, CauseRow]] = {
@@ -206,6 +211,16 @@ CAUSES: Final[Mapping[Cause, CauseRow]] = {
     ),
     Cause.CPU_LIMIT: CauseRow("its own CPU limit", scope=Scope.VICTIM),
     Cause.OWN_LOAD: CauseRow("its own load", scope=Scope.VICTIM, is_internal=True),
+    Cause.QUEUE: CauseRow(
+        "a lack of free slots or pods",
+        scope=Scope.VICTIM,
+        sentence="Runs of {victims} waited to start",
+        is_internal=True,
+    ),
+    Cause.COLD_STARTS: CauseRow("cold starts", scope=Scope.VICTIM, is_internal=True),
+    Cause.OWN_WORK: CauseRow(
+        "more CPU time", scope=Scope.VICTIM, sentence="{victims} needed {cause} for each request"
+    ),
     Cause.UNEXPLAINED: CauseRow("an unknown reason", scope=Scope.TIME, sentence="{victims} {were} slow for {cause}"),
     Cause.ROLLOUT: CauseRow(
         "a rollout", scope=Scope.VICTIM, sentence="{victims} {were} slower since {cause}", is_internal=True

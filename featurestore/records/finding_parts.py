@@ -1,16 +1,13 @@
-"""The parts of the findings that the reports show: why a service was slow, the plan, and the check of a fix."""
+"""The parts of a finding: its state, its harm and its measured circumstances."""
 
 import math
 from datetime import date, datetime, timedelta
 from enum import StrEnum
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import msgspec
 
-from featurestore.records.causes import Cause
 from featurestore.records.incidents import IncidentConsumer, IncidentVictim, ResourceKind
-from featurestore.records.proofs import FixVerdict, Receipt
-from featurestore.records.verdicts import Signal
 
 
 class ContentionKind(StrEnum):
@@ -25,6 +22,8 @@ class FactKind(StrEnum):
     """A way in which a workload can differ from its usual state. Those that say most come first."""
 
     EXITS = "exits"
+    CONCURRENCY = "concurrency"
+    COLD_STARTS = "cold_starts"
     ROLLOUT = "rollout"
     REPLICAS = "replicas"
     THROTTLING = "throttling"
@@ -48,45 +47,27 @@ class Replicas(msgspec.Struct, frozen=True):
 class Fact(msgspec.Struct, frozen=True):
     """A measured change. Its `text` has the usual and the actual value, and names no workload.
 
-    A loss of replicas, or a rise in their request rate, also has the `replicas`.
+    A loss of replicas, or a rise in their request rate, also has the `replicas`. A rollout began `at` a time.
     """
 
     kind: FactKind
     text: str
     replicas: Replicas | None = None
+    at: datetime | None = None
 
 
-class ActionKind(StrEnum):
-    """What an action of the plan does."""
+class PodConflict(msgspec.Struct, frozen=True):
+    """Harm between the runs of one pod.
 
-    RAISE_REQUEST = "raise_request"
-    LOWER_REQUEST = "lower_request"
-    CORRECT_REQUESTS = "correct_requests"
-    RAISE_LIMIT = "raise_limit"
-    SEPARATE = "separate"
-    DEDICATE_NODES = "dedicate_nodes"
-    ADD_NODES = "add_nodes"
-    BATCH_POOL = "batch_pool"
-    DRAIN_NODE = "drain_node"
-    #: Advice to the culprit's owner, which may have `Action.proposals`, but never has a command.
-    RESTRAIN = "restrain"
-    RELAX_PROBE = "relax_probe"
-    BALANCE_TRAFFIC = "balance_traffic"
-    REDUCE_USAGE = "reduce_usage"
-    MOVE_REPLICA = "move_replica"
-    ADD_REPLICAS = "add_replicas"
-    CHECK_BACKEND = "check_backend"
-    REVIEW_ROLLOUT = "review_rollout"
-    EXAMINE_NODE = "examine_node"
-    EXAMINE_WORKLOAD = "examine_workload"
-    REVIEW_PRIORITY = "review_priority"
-    ENABLE_WEBHOOK = "enable_webhook"
-    USE_WEBHOOK = "use_webhook"
-    LEAVE_PREWARMED_PODS = "leave_prewarmed_pods"
-    #: Stands for the actions that a plan did not reach.
-    PLAN_AGAIN = "plan_again"
-    #: Stands for any action that a team may not see.
-    ASK_PLATFORM_TEAM = "ask_platform_team"
+    Attributes:
+        culprit: The function that causes it.
+        victims: The pod's other functions that it slows down. Without any, its own runs slow each other down.
+        latency_s: The mean latency of the first of them without and with the culprit in its pod, in the model's data.
+    """
+
+    culprit: str
+    victims: list[str]
+    latency_s: tuple[float, float] | None = None
 
 
 class Severity(StrEnum):
@@ -150,99 +131,6 @@ class Suspect(msgspec.Struct, frozen=True):
 
     workload: str
     problem: str
-
-
-class StepKind(StrEnum):
-    """A part of the time of a request."""
-
-    #: Everything but the calls that were timed.
-    ITSELF = "itself"
-    CALLS = "calls"
-    #: Calls beyond the usual number, at their usual duration.
-    MORE_CALLS = "more_calls"
-    #: The part of a call that the callee's timer does not cover, such as the network or a queue in front of it.
-    NOT_MEASURED = "not_measured"
-
-
-class TimeStep(msgspec.Struct, frozen=True):
-    """One row of the table of where the time went. The steps of a workload add up to the calls that lead to it.
-
-    Attributes:
-        kind: What the time was spent on.
-        workload: The workload or backend that spent it, or that was called.
-        depth: The number of calls between the workload in question and the one whose time this step divides.
-        usual_s: The usual time for each request of the workload in question.
-        actual_s: The same in the range.
-    """
-
-    kind: StepKind
-    workload: str
-    depth: int
-    usual_s: float
-    actual_s: float
-
-
-class CauseShare(msgspec.Struct, frozen=True):
-    """A cause as a phrase, and its part of a range's delay in request seconds."""
-
-    name: str
-    lost_s: float
-
-
-class TimeChart(msgspec.Struct, frozen=True):
-    """The time of a request before and in a range.
-
-    Attributes:
-        times: The start of each point, in epoch seconds.
-        layers: The mean seconds that the workload spent in itself, and in the calls to each of its main callees.
-            Further callees are summed under "". None is a missing value.
-    """
-
-    times: list[float]
-    layers: dict[str, list[float | None]]
-
-
-class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer about one service in a range: its harm, where the time went, what changed there, and the causes.
-
-    Attributes:
-        workload: The service.
-        summary: Its kills and failed requests, how slow it was, and the main cause, in one sentence.
-        since: Start of the first window that was used or, without any, of the range.
-        until: End of the last one.
-        mean_latency_s: Its mean latency in that time, or None if it was not measured.
-        usual_latency_s: Its usual latency. See `diagnosis.harm.usual_level`.
-        steps: Where the time went. It is empty if no calls were timed.
-        chart: The same over time, if the latency was measured.
-        place: The deepest workload or backend in which most of the added time was spent, if there is one.
-        facts: What changed there. None if the place has no measurements, as an external backend.
-        main_cause: The key of `lost_s` for the largest of the `shares`, or None if nothing notable was lost. A steady
-            cost is a part of the usual latency, so it does not count in a range that was slower than that.
-        lost_s: The request seconds that were lost, divided among ``neighbours``, ``slow_node``,
-            ``slow_replica``, ``overcommitted_node``, ``cpu_limit``, ``outside_pods``, ``rollout``, ``dependency``,
-            ``own_load`` and ``unexplained``.
-        shares: The same time by single causes, the largest first.
-        steady_costs: Sentences on the causes that slow it or the place down at other times too.
-        suspects: Those of the problems that harmed it, the most urgent problem first.
-        notes: Sentences on what limits the answer.
-    """
-
-    workload: str
-    summary: str = ""
-    since: datetime | None
-    until: datetime | None = None
-    mean_latency_s: float | None
-    usual_latency_s: float | None
-    steps: list[TimeStep] = []
-    chart: TimeChart | None = None
-    place: str | None = None
-    facts: list[Fact] | None = None
-    main_cause: str | None = None
-    lost_s: dict[str, float]
-    shares: list[CauseShare] = []
-    steady_costs: list[str] = []
-    suspects: list[Suspect]
-    notes: list[str] = []
 
 
 class SlowRevision(msgspec.Struct, frozen=True):
@@ -328,11 +216,13 @@ class WorstTimes(msgspec.Struct, frozen=True, kw_only=True):
         seconds: For how long it lasted, or None if the loss is known only by the hour.
         latency_s: The usual and the slowed latency of the affected requests. None for waiting.
         remark: A clause on what set the severity if the size of the delay did not, or on the affected share, or "".
+        share: The finding's share of the delay of all those findings.
     """
 
     seconds: float | None
     latency_s: tuple[float, float] | None
     remark: str = ""
+    share: float = 1.0
 
 
 class WorstOccurrence(msgspec.Struct, frozen=True, kw_only=True):
@@ -461,252 +351,6 @@ class PodStarts(msgspec.Struct, frozen=True, kw_only=True):
     memory_mb: int
     unshared_memory_mb: int | None
     saved_s_per_day: float | None
-
-
-class HelmValues(msgspec.Struct, frozen=True):
-    """Values for the Helm release ``namespace/name``, to be passed after its own values files.
-
-    Attributes:
-        is_proven: Whether ``helm template`` has shown that they change the intended fields and no others. Otherwise
-            their keys are the conventional ones, which the chart may ignore.
-        check_command: For values that are not proven, the command that finds and proves the keys.
-    """
-
-    release: str
-    values: dict[str, Any]
-    is_proven: bool = False
-    check_command: str = ""
-
-
-class Edit(msgspec.Struct, frozen=True):
-    """One field that a change sets, in words for a reader.
-
-    Attributes:
-        workload: The workload or its autoscaler, as ``namespace/kind/name``, or a function.
-        field: Such as "CPU request". It names the container if the pod has several.
-        old: The value after the earlier actions of the plan, or "none".
-        new: The value after the change.
-    """
-
-    workload: str
-    field: str
-    old: str
-    new: str
-
-
-class Change(msgspec.Struct, frozen=True):
-    """One change to an object.
-
-    Attributes:
-        target: A workload or an autoscaler as ``namespace/kind/name``, or a node.
-        summary: What changes. If there is no command, it also says where to make the change.
-        command: The shell command that applies it, or "".
-        patch: The same change as a strategic merge patch for Kustomize, or None. For the containers of an Argo
-            Rollout, it is a JSON patch.
-        undo: The command or the instruction that reverts it.
-        manager: What would revert a command, such as "the Helm release shop/web", or "". Such a change has a patch
-            to put there, and no command.
-        helm: The same change as Helm values, if Helm renders the workload. They include its autoscaler's change.
-        pod_resources: The totals of a pod that change, such as ``cpu_request`` in cores or ``memory_limit`` in bytes.
-        manifest: A new object to review and create, such as a NodePool of Karpenter.
-        edits: The fields that it sets. A restart or a change to nodes has none.
-    """
-
-    target: str
-    summary: str
-    command: str = ""
-    patch: dict[str, Any] | list[dict[str, Any]] | None = None
-    undo: str = ""
-    manager: str = ""
-    helm: HelmValues | None = None
-    pod_resources: dict[str, float] = {}
-    manifest: dict[str, Any] | None = None
-    edits: list[Edit] = []
-
-
-class Alternative(msgspec.Struct, frozen=True):
-    """An action in the plan of a `namespace` or, if that is "", in the cluster's plan."""
-
-    id: str
-    namespace: str
-    #: Whether to prefer it to the action that lists it.
-    is_recommended: bool = False
-
-
-class ComparedOption(msgspec.Struct, frozen=True, kw_only=True):
-    """One of the options among which an action was chosen. A gain is None if it is not predicted.
-
-    Attributes:
-        title: What to do, in one sentence.
-        gain_share: The share of the lost time that it wins back.
-        gain_s_per_day: The request time that it wins back, for the victims and their callers.
-        gain_range_s_per_day: A low and a high estimate of that time.
-        latency_gain: The share by which the mean latency of all services falls. Only the forecast predicts it.
-        nodes: The number of nodes that it adds, less those that it removes.
-        reserved_cores: The change in the CPU that the cluster reserves.
-        restarted_pods: The number of pods that restart.
-        losers: Who loses what, as a phrase, or "".
-    """
-
-    title: str
-    gain_share: float | None = None
-    gain_s_per_day: float | None = None
-    gain_range_s_per_day: tuple[float, float] | None = None
-    latency_gain: float | None = None
-    nodes: int = 0
-    reserved_cores: float = 0.0
-    restarted_pods: int = 0
-    losers: str = ""
-
-
-DOING_NOTHING = ComparedOption(title="Do nothing.", gain_share=0.0, losers="The victims, as today")
-
-
-class Action(msgspec.Struct, frozen=True, kw_only=True):
-    """One step of the plan.
-
-    Attributes:
-        rank: Position in the plan, from 1.
-        id: Identifies the action from one plan to the next, as long as its cause and its kind stay the same.
-        requires: The ranks of the earlier actions that must be applied first.
-        kind: The remedy.
-        title: What to do, in one sentence.
-        reason: Why this is the remedy.
-        mechanism: Why its changes work, in one sentence, or "".
-        victims: The workloads that gain.
-        findings: The ranks of the noisy neighbours that it resolves.
-        finding_ids: The ids of all findings that it resolves, including other causes.
-        alternatives: The actions of other plans that resolve some of the same findings with other changes.
-        is_inseparable: Whether moving the victims and moving the aggressor were both tried and rejected.
-        is_dead_end: Whether it only says that no safe change was found.
-        gain_s_per_day: The request time that it is expected to recover, or None if that is unknown.
-        wait_gain_s_per_day: The same for waiting. The two overlap, and must not be added.
-        gain_share: That time as a share of the whole harm of its problem, or None if no share is predicted.
-        gain_note: Why no gain is predicted, in a sentence, or "".
-        cost: What it costs besides the `restarts`, or why that is unknown.
-        reserved_cores: The change in the CPU that the cluster reserves.
-        restarts: The workloads whose pods restart.
-        changes: The changes, in the order in which to apply them.
-        proposals: The changes that a workload's owner is asked to review: a restraint, or a higher limit whose
-            restart is not safe. They have no command, and the rest of the plan does not count on them.
-        try_first: An in-place resize of one pod, which tests the remedy without a restart.
-        options: The options that were compared, this action's first. It is empty for most advice.
-        risks: What can go wrong after the changes.
-        notes: Other things to know.
-        rejected: Why other remedies were not chosen.
-    """
-
-    rank: int = 0
-    id: str = ""
-    requires: list[int] = []
-    kind: ActionKind
-    title: str
-    reason: str
-    mechanism: str = ""
-    victims: list[str]
-    findings: list[int] = []
-    finding_ids: list[str] = []
-    alternatives: list[Alternative] = []
-    is_inseparable: bool = False
-    is_dead_end: bool = False
-    gain_s_per_day: float | None = None
-    wait_gain_s_per_day: float | None = None
-    gain_share: float | None = None
-    gain_note: str = ""
-    cost: str = ""
-    reserved_cores: float = 0.0
-    restarts: list[str] = []
-    changes: list[Change] = []
-    proposals: list[Change] = []
-    try_first: Change | None = None
-    options: list[ComparedOption] = []
-    risks: list[str] = []
-    notes: list[str] = []
-    rejected: list[str] = []
-
-    @property
-    def is_fix(self) -> bool:
-        """Whether it says what to change, and not merely what to look into."""
-        return bool(self.changes or self.proposals) or self.kind is ActionKind.RESTRAIN
-
-    def list_edits(self) -> list[Edit]:
-        """Return the fields that its changes or its proposals set, in order. Mere advice has none."""
-        return [edit for change in (*self.changes, *self.proposals) for edit in change.edits]
-
-
-class ChosenFix(msgspec.Struct, frozen=True, kw_only=True):
-    """A fix of the service's last plan, with what is needed to propose it again.
-
-    Attributes:
-        team: The namespace in whose plan it was, or "" for the cluster's plan.
-        action: The action before it was linked to those of other plans.
-        remedy: The name of the remedy that proposed it, or "".
-        share: The share of its problem's harm that it removed when it was first chosen.
-        stalls: Whether later rollouts were expected to stall.
-        room_cores: For a restraint of CPU, the room on the node from which its numbers follow.
-    """
-
-    team: str = ""
-    action: Action
-    remedy: str = ""
-    share: float = 0.0
-    stalls: bool = False
-    room_cores: float | None = None
-
-
-class FindingOutcome(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of a finding of an earlier scan. The fields up to `kind` identify it.
-
-    Attributes:
-        verdict: Whether it is fixed.
-        reason: Why, in one sentence.
-        change: Change in the victim's mean latency while the trigger is present: -0.5 means half.
-        low: Lower end of its 90 % interval.
-        high: Upper end of that interval.
-        signal: What was measured. For pressure, the change is that of the time spent waiting.
-        receipt: The proof, if it is fixed.
-    """
-
-    id: str
-    cause: Cause
-    victim: str
-    aggressor: str
-    node: str
-    kind: ResourceKind
-    verdict: FixVerdict
-    reason: str
-    change: float | None = None
-    low: float | None = None
-    high: float | None = None
-    signal: str = Signal.LATENCY
-    receipt: Receipt | None = None
-
-
-class SideEffect(msgspec.Struct, frozen=True):
-    """What happened to another workload since an earlier scan.
-
-    Attributes:
-        workload: An aggressor, or a service that became slower.
-        measure: What was compared.
-        before: Its value in the earlier scan.
-        after: Its value since then.
-        description: The change in one sentence, without the workload's name.
-    """
-
-    workload: str
-    measure: str
-    before: float
-    after: float
-    description: str
-
-
-class BaselineCheck(msgspec.Struct, frozen=True):
-    """The result of ``scan --baseline``: the end of the earlier scan, its findings, and the ranks of the new ones."""
-
-    since: datetime
-    outcomes: list[FindingOutcome]
-    new_findings: list[int]
-    side_effects: list[SideEffect] = []
 
 
 class Acceptance(msgspec.Struct, frozen=True):

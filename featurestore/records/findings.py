@@ -12,21 +12,21 @@ from typing import Final, NamedTuple, get_args
 
 import msgspec
 
+from featurestore.records.actions import Action, ChosenFix
+from featurestore.records.baseline import BaselineCheck
+from featurestore.records.breakdown import Breakdown
 from featurestore.records.causes import CAUSES, Cause, Crowd, IncidentCause, Scope
 from featurestore.records.finding_parts import (
     Acceptance,
     AcceptedAnnotation,
     Account,
-    Action,
-    BaselineCheck,
-    Breakdown,
-    ChosenFix,
     Contention,
     CpuUsage,
     Fact,
     FindingState,
     Harm,
     Latency,
+    PodConflict,
     Replicas,
     Severity,
     SlowRevision,
@@ -46,7 +46,7 @@ from featurestore.records.proofs import KnownChange, Proof, Receipt, Reference, 
 from featurestore.records.risks import Risk
 from featurestore.records.verdicts import PRESSURES, Reason, Signal, Verdict
 from featurestore.schemas import WINDOW_MIN_EFFECT
-from pipeline.inventory import Inventory
+from pipeline.monitoring.inventory import Inventory
 
 #: Stands for a callee in another namespace whose address the caller has not reported.
 UNKNOWN_BACKEND: Final = "backend"
@@ -114,7 +114,10 @@ MANY_NEIGHBOURS: Final = Subject(Cause.CROWDING, source=Crowd.NEIGHBOURS.value)
 
 
 #: The causes that the measurements of a workload can show without an incident or a fit.
-MEASURED_CAUSES: Final = (Cause.UNEXPLAINED, Cause.CROWDING, Cause.CPU_LIMIT, Cause.OWN_LOAD)
+MEASURED_CAUSES: Final = (
+    *(Cause.UNEXPLAINED, Cause.CROWDING, Cause.CPU_LIMIT, Cause.OWN_LOAD),
+    *(Cause.QUEUE, Cause.COLD_STARTS, Cause.OWN_WORK),
+)
 
 
 class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
@@ -251,7 +254,7 @@ class _Finding(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
     @property
     def problem_id(self) -> str:
         """The ID of the problem to which it belongs."""
-        return self.id if self.is_uncertain else self.part_of or self.problem_subject.id
+        return self.part_of or (self.id if self.is_uncertain else self.problem_subject.id)
 
 
 class NoisyNeighbour(_Finding, frozen=True, kw_only=True, tag=Cause.NEIGHBOUR.value):
@@ -284,6 +287,7 @@ class NoisyNeighbour(_Finding, frozen=True, kw_only=True, tag=Cause.NEIGHBOUR.va
         healthy_memory: For a shortage of memory, the most that a pod of the aggressor used while it was well.
         is_in_crowd: Whether the aggressor only adds its share of the load, and is the culprit of no incident.
         is_of_function: Whether the slowdown was estimated from the victim's activations.
+        within_pod: The functions concerned, if a workload harms itself within each pod, and not between replicas.
     """
 
     rank: int = 0
@@ -309,6 +313,7 @@ class NoisyNeighbour(_Finding, frozen=True, kw_only=True, tag=Cause.NEIGHBOUR.va
     healthy_memory: float | None = None
     is_in_crowd: bool = False
     is_of_function: bool = False
+    within_pod: PodConflict | None = None
 
     @property
     def subject(self) -> Subject:
@@ -362,6 +367,24 @@ class OwnLoad(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.OWN_LOAD.val
     """
 
     replicas: Replicas | None = None
+
+
+class Queue(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.QUEUE.value):
+    """A function whose runs waited longer than usual before they started."""
+
+
+class ColdStarts(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.COLD_STARTS.value):
+    """A function that lost more time to cold starts than is usual at that time of day."""
+
+
+class OwnWork(ServiceSlowdown, frozen=True, kw_only=True, tag=Cause.OWN_WORK.value):
+    """A workload whose requests needed more CPU time than is usual at that time of day.
+
+    Attributes:
+        fact: The main way in which its last period differed from the usual, if there is any.
+    """
+
+    fact: Fact | None = None
 
 
 class OwnMemory(_Finding, frozen=True, kw_only=True, tag=Cause.OWN_MEMORY.value):
@@ -596,6 +619,9 @@ OwnCause = CpuLimit | OwnLoad
 #: A slowdown for which no neighbour is to blame.
 OtherCause = (
     OwnCause
+    | Queue
+    | ColdStarts
+    | OwnWork
     | OwnMemory
     | MemoryLimit
     | StorageLimit

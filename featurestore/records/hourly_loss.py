@@ -36,6 +36,9 @@ SERVICES: Final = "services"
 #: That of its further rows, whose harm is too short or too mild to be certain. They count in every sum of harm, but
 #: decide no severity, state, plan or alert.
 RISES: Final = "rises"
+#: That of its rows of traffic which each have one part of the requests' time, named by the ``origin``. Only an answer
+#: about hours whose windows have expired reads them.
+PARTS: Final = "parts"
 
 #: The columns that identify a cause of loss. Those that do not apply are empty.
 SUBJECT: Final = ["cause", "victim", "aggressor", "node"]
@@ -100,7 +103,7 @@ _NUMBER = pa.float64()
 #: A noisy neighbour or a CPU limit has a row for each hour of its victim. Other causes have one if there is a loss.
 HOURLY_LOSS: Final = make_schema(
     hour=TIME,
-    source=TEXT,  # windows, activations, incidents, services, rises or gaps
+    source=TEXT,  # windows, activations, incidents, services, rises, parts or gaps
     **dict.fromkeys(SUBJECT, TEXT),  # the cause is a `Cause` or a `Remainder`; crowding can name an aggressor
     resource=TEXT,
     origin=TEXT,  # for work outside pods, the stable name of its source; for a dependency, its `origin_id`

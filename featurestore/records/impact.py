@@ -40,6 +40,7 @@ class ImpactThresholds:
         own_cause_spells: They are also listed if they gave the whole service such a spell.
         estimate: If no loss could be measured, a finding is listed from this estimated slowdown on.
         large_harm: A service with such a spell is listed even if no cause is known.
+        large_function_harm: The same for a function, whose durations vary with its inputs and its nodes.
         failure_share: Failed requests without a known cause are listed from this share of an hour's requests.
         alert: The default impact over the last 60 minutes from which a slowdown alerts.
         alerting_replica: One replica with such a spell alerts, if it took `min_replica_delay_s` more.
@@ -67,6 +68,7 @@ class ImpactThresholds:
     own_cause_spells: tuple[Spell, ...] = (Spell(2.0, 5),)
     estimate: float = 0.25
     large_harm: tuple[Spell, ...] = (Spell(2.0, 10), Spell(1.7, 60))
+    large_function_harm: tuple[Spell, ...] = (Spell(2.0, 30), Spell(1.7, 60))
     failure_share: float = 0.01
     alert: float = 0.25
     alerting_replica: tuple[Spell, ...] = (Spell(3.0, 3),)

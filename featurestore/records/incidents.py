@@ -13,13 +13,16 @@ from enum import StrEnum, auto
 import msgspec
 
 from featurestore.records.causes import CAUSES, LONE_EXITS, Cause, IncidentCause, find_general_cause
-from pipeline.counted_resources import COUNTED_RESOURCES
+from pipeline.monitoring.counted_resources import COUNTED_RESOURCES
 
 #: The layers of a plot that are no single workload.
 OTHER_PODS = "other pods"
 NO_POD = "not attributed"
 #: The ``origin`` of a busy disk whose culprit lacks memory.
 REREADING = "rereading its files at its own memory limit"
+#: The ``origin`` of a shortage whose culprit used the resource only while new pods started, or after each exit.
+STARTING = "starting new pods"
+CRASH_LOOP = "restarting in a crash loop"
 #: A shortage of this length is no passing burst.
 LASTING = timedelta(minutes=30)
 #: From this many runs of a CronJob at once, they have piled up. Two may only meet as one ends and the next begins.

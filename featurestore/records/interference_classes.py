@@ -29,15 +29,14 @@ CLASS_BY_SIDES: Final = {
     (False, True): InterferenceClass.SENSITIVE,
     (False, False): InterferenceClass.NEUTRAL,
 }
-#: A side is high from this score on. It is the smallest slowdown that counts as interference in a pair. The side also
-#: needs a found pair, or an interval that lies above half of this value.
+#: A side is high from this score on. It is the smallest slowdown that counts as interference in a pair.
 MIN_SCORE: Final = 0.05
 #: The order in which tables list the classes.
 CLASS_ORDER: Final = (InterferenceClass.BOTH, *SIDES, InterferenceClass.NEUTRAL, InterferenceClass.UNKNOWN)
 
 
 class ClassSource(StrEnum):
-    """Whether a class comes from the workload's own runs or windows alone, from the classifier, or from a user."""
+    """Whether a class comes from the workload's own runs or windows alone, from its usage, or from a user."""
 
     MEASURED = "measured"
     PREDICTED = "predicted"
@@ -56,8 +55,8 @@ class ClassReason(StrEnum):
     CONSTANT_DURATION = "constant_duration"
     NO_NEIGHBOURS = "no_neighbours"
     INSEPARABLE = "inseparable"
-    TOO_FEW_EXAMPLES = "too_few_examples"
-    NO_SKILL = "no_skill"
+    NO_NODE_SIZE = "no_node_size"
+    FULL_NODES = "full_nodes"
     IN_DOUBT = "in_doubt"
     INCONCLUSIVE = "inconclusive"
     MAY_BE_NOISY = "may_be_noisy"
@@ -67,35 +66,33 @@ class ClassReason(StrEnum):
 
 
 _NO_PAIRS: Final = "no slowdown of any of its pairs could be estimated yet"
+_FEW_RUNS: Final = "its runs do not tell yet"
 _EXPLANATIONS: Final[Mapping[str, str]] = {
     ClassReason.NO_PAIRS: _NO_PAIRS,
     ClassReason.NO_USABLE_RUNS: "none of its runs succeeded on a known node",
     ClassReason.CONSTANT_DURATION: "all its runs have the same recorded duration, so no slowdown can show",
     ClassReason.NO_NEIGHBOURS: "it has hardly ever run at the same time as a neighbour",
     ClassReason.INSEPARABLE: "it always runs with the same neighbours, so there is nothing to compare with",
-    ClassReason.NO_USAGE: f"{_NO_PAIRS}, and a prediction needs its usage (colocate import profiles)",
-    ClassReason.TOO_FEW_EXAMPLES: f"{_NO_PAIRS}, and too few functions of each class are known to predict from",
-    ClassReason.NO_SKILL: f"{_NO_PAIRS}, and usage does not predict the class in this cluster",
-    ClassReason.IN_DOUBT: f"{_NO_PAIRS}, and its usage fits more than one class",
+    ClassReason.NO_USAGE: f"{_FEW_RUNS}, and its usage is unknown: that needs the placement and the windows of a pod"
+    " with warm runs, or colocate import profiles",
+    ClassReason.NO_NODE_SIZE: f"{_FEW_RUNS}, and a prediction needs the size of the nodes (colocate import nodes)",
+    ClassReason.FULL_NODES: f"{_FEW_RUNS}, and its nodes are so full that a busy function looks idle",
+    ClassReason.IN_DOUBT: f"{_FEW_RUNS}, and its usage fits more than one class",
     ClassReason.INCONCLUSIVE: "it has too few runs next to neighbours, or their durations vary too much",
     ClassReason.MAY_BE_NOISY: "there is too little data to tell whether it is noisy",
     ClassReason.MAY_BE_SENSITIVE: "there is too little data to tell whether it is sensitive",
-    ClassReason.SAMPLED: "its traces or those of its neighbours are sampled, which hides their overlaps",
+    ClassReason.SAMPLED: "its traces or those of its neighbours may be sampled, which hides their overlaps;"
+    " if no sampler drops spans, set traces.complete = true",
     ClassReason.SINGLE_PAIRS: "single pairs do interfere (colocate interference)",
 }
 
 
 def describe_profile(profile: Mapping[str, Any]) -> str:
     """Describe a row with the columns of `featurestore.schemas.INTERFERENCE_PROFILES`, starting with its class."""
-    name = profile["interference_class"] or InterferenceClass.UNKNOWN
-    if name == InterferenceClass.BOTH:
-        name = "noisy and sensitive"
+    name = spell_class(profile["interference_class"])
+    if basis := profile.get("class_basis") or profile["class_source"]:
+        name = f"{name}, {basis}"
     clauses = []
-    if profile["class_source"] == ClassSource.PREDICTED:
-        clauses.append("predicted from functions with similar usage")
-    if profile["class_source"] == ClassSource.IMPORTED:
-        measured = "measured only in part" if profile["class_reason"] else "not measured yet"
-        clauses.append(f"imported from a file, and {measured}")
     if profile["class_source"] == ClassSource.MEASURED:
         if profile["slowdown_caused"] is not None:
             size = _describe_size(profile["slowdown_caused"], profile["caused_through"])
@@ -104,10 +101,20 @@ def describe_profile(profile: Mapping[str, Any]) -> str:
             size = _describe_size(profile["slowdown_suffered"], profile["suffered_through"])
             clauses.append(f"an average neighbour slows it by {size}")
     if profile["class_reason"]:
-        clauses.append(_EXPLANATIONS[profile["class_reason"]])
-    if not clauses:
-        return str(name)
-    return f"{name}: {'; '.join(clauses)}"
+        clauses.append(explain_class_reason(profile["class_reason"]))
+    if profile.get("earlier_class"):
+        clauses.append(f"before version {profile['version']}, it was {spell_class(profile['earlier_class'])}")
+    return f"{name}: {'; '.join(clauses)}" if clauses else name
+
+
+def explain_class_reason(reason: str) -> str:
+    """Return the clause for a `ClassReason`."""
+    return _EXPLANATIONS.get(reason, _NO_PAIRS)
+
+
+def spell_class(name: str | None) -> str:
+    """Return the name of a class for a place in which "both" alone would be unclear."""
+    return "noisy and sensitive" if name == InterferenceClass.BOTH else str(name or InterferenceClass.UNKNOWN)
 
 
 def format_sensitivity(sensitivity: float) -> str:
@@ -160,14 +167,13 @@ def read_class_scores(figures: Mapping[str, float]) -> dict[str, dict[str, float
 def describe_classifier(figures: Mapping[str, float]) -> str:
     """Describe the classifier's accuracy in one line, or return "" if it was not tested.
 
-    `figures` has the keys ``noisy/accuracy``, ``noisy/examples`` and ``noisy/has_skill``, and those of ``sensitive``.
+    `figures` has the keys ``noisy/accuracy`` and ``noisy/examples``, and those of ``sensitive``.
     """
     clauses = []
     for side in SIDES:
         if f"{side}/accuracy" in figures:
             accuracy = f"{100 * figures[f'{side}/accuracy']:.0f} %"
-            clause = f"{accuracy} for {side} (tested on {figures[f'{side}/examples']:,.0f} functions)"
-            clauses.append(clause if figures[f"{side}/has_skill"] else f"{clause}, which is not good enough to use")
+            clauses.append(f"{accuracy} for {side} (tested on {figures[f'{side}/examples']:,.0f} functions)")
     if not clauses:
         return ""
     return f"Accuracy of the classifier: {'; '.join(clauses)}."

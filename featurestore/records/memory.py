@@ -6,7 +6,7 @@ made again: the windows of a fix expire, and the API shows only the present.
 
 import msgspec
 
-from featurestore.records.finding_parts import ChosenFix
+from featurestore.records.actions import ChosenFix
 from featurestore.records.findings import Findings
 from featurestore.records.problems import Alert
 from featurestore.records.proofs import KnownChange, Proof, Value

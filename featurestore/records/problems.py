@@ -15,7 +15,8 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         id: Follows from the cause, its subject and the kind of resource. A new victim or node does not change it.
-        title: Who did what to whom, in one sentence.
+        title: Who did what to whom, in one sentence without brackets.
+        details: Further sentences, such as the reason for its severity or what changed at the time, or "".
         cause: The cause, which is ``neighbour`` if there is a culprit.
         resource: What ran short, or "".
         kind: The kind of that resource.
@@ -30,6 +31,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
         state: The state of its first finding. It is ``changed`` only if the changes concern most of its harm.
         needs_action: Whether any of its own findings belongs in the plan.
         is_current: Whether the first screen shows it: it is open, did harm in the period, or was just withdrawn.
+            In a chosen range, its cause must have done harm.
         findings: The IDs of its findings, the most urgent first. The consequences come last.
         consequences: The IDs of those that merely began and ended with it. Their loss is not the culprit's.
         incidents: The IDs of its occurrences.
@@ -38,6 +40,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
 
     id: str
     title: str
+    details: str = ""
     cause: Cause
     resource: str
     kind: ResourceKind

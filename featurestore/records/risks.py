@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from featurestore.records.finding_parts import Action
+from featurestore.records.actions import Action
 
 
 class RiskKind(StrEnum):
@@ -17,6 +17,8 @@ class RiskKind(StrEnum):
     CULPRIT = "culprit"
     #: The node has an open problem without a culprit, which harms the workload or kills pods.
     NODE = "node"
+    #: A sensitive and a noisy function would share the node, and neither class is only predicted.
+    NEIGHBOUR = "neighbour"
     #: A limit is below the workload's peak of memory or its usual CPU usage.
     LIMIT = "limit"
     #: A rolling update has no room for its additional pod.
@@ -63,7 +65,8 @@ class Outlook(msgspec.Struct, frozen=True, kw_only=True):
         workload: The workload, as ``namespace/kind/name``.
         reason: The reason for the answer.
         fits: Whether all pods would start, or None if that is unknown.
-        is_safe: False if a risk is known, and None if none is known but one could be hidden.
+        is_safe: False if a risk is known, and None if none is known but one could be hidden, as for a workload that
+            has never run.
         replicas: The number of pods that would run at the same time.
         placed: How many of them fit on the present nodes.
         nodes: The predicted nodes of those pods. The scheduler breaks ties at random, so it may choose others.

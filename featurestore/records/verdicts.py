@@ -98,6 +98,7 @@ class Reason(StrEnum):
     LIGHT_USER = "light_user"
     UNCONFIRMED = "unconfirmed"
     MAY_BE_FULL = "may_be_full"
+    HARMS_A_NODE_TYPE = "harms_a_node_type"
     SAMPLED = "sampled"
     UNIDENTIFIED_PODS = "unidentified_pods"
     CLEAR_EFFECT = "clear_effect"
@@ -222,6 +223,10 @@ _MEANINGS: Final = {
     Reason.UNCONFIRMED: _Meaning(
         Verdict.SUSPECTED, "the victim is not clearly slower on the neighbour's node than elsewhere while it runs"
     ),
+    Reason.HARMS_A_NODE_TYPE: _Meaning(
+        Verdict.SUSPECTED,
+        "the victim is slower next to the neighbour on one type of node, but not on its average node",
+    ),
     Reason.MAY_BE_FULL: _Meaning(
         Verdict.SUSPECTED,
         "the nodes may be full, which would slow the victim next to any neighbour; check their CPU usage",
@@ -243,7 +248,7 @@ _MEANINGS: Final = {
     ),
     Reason.UNLIKELY: _Meaning(Verdict.CLEARED, f"the probability of interference is at most {THRESHOLDS.unlikely}"),
     Reason.SAMPLED: _Meaning(
-        Verdict.UNKNOWN, "only a part of the neighbour's runs is traced, so it may also have run when it seemed idle"
+        Verdict.UNKNOWN, "the neighbour's traces may lack runs, so it may also have run when it seemed idle"
     ),
     Reason.INCONCLUSIVE: _Meaning(Verdict.UNKNOWN, "the data neither shows nor rules out a slowdown"),
     Reason.CPU_PRESSURE_ONLY: _Meaning(
@@ -259,7 +264,8 @@ _MEANINGS: Final = {
     ),
     Reason.PREDICTED: _Meaning(
         Verdict.UNKNOWN,
-        "the two overlapped rarely or never, so the estimate comes mainly from their runs with other functions",
+        "the two overlapped too little to be judged alone, so the estimate comes mainly from their other runs and any"
+        " known usage",
         PairStatus.PREDICTED,
     ),
     Reason.REPEATED_INCIDENTS: _Meaning(Verdict.FOUND, "the neighbour caused several incidents", PairStatus.UNKNOWN),

@@ -1,6 +1,7 @@
 -- Give each kind one spelling, as pipeline.workload_names.respell_kind does: shop/deployment.apps/cart becomes
--- shop/deployment/cart. An OpenWhisk package is no kind. The report and the memory follow, also for the names that an
--- earlier migration put in lower case, so that a renamed workload keeps its problem.
+-- shop/deployment/cart. An OpenWhisk package is no kind, and the unidentified action pods keep their name. The report and
+-- the memory follow, also for the names that an earlier migration put in lower case, so that a renamed workload keeps
+-- its problem.
 CREATE TEMP TABLE spellings AS
 SELECT kind, unnest([kind, kind || 's', short]) AS spelling FROM (VALUES
     ('deployment', 'deploy'), ('statefulset', 'sts'), ('daemonset', 'ds'), ('replicaset', 'rs'), ('cronjob', 'cj'),
@@ -24,8 +25,10 @@ SELECT cluster, old,
 FROM (FROM stored UNION SELECT cluster, unnest([victim, aggressor]) FROM reported)
 LEFT JOIN spellings ON spelling = lower(split_part(split_part(old, '/', 2), '.', 1))
 WHERE old SIMILAR TO '[^/]*/[^/]+/[^/]*' AND old <> new AND NOT starts_with(old, 'regions:')
+    AND NOT ends_with(old, '/pods/(unidentified-actions)')
     AND ((cluster, old) IN (SELECT (cluster, old) FROM stored) OR (cluster, new) IN (SELECT (cluster, old) FROM stored))
-    AND (cluster, old) NOT IN (SELECT DISTINCT (cluster, function) FROM activations);
+    AND (cluster, old) NOT IN (SELECT DISTINCT (cluster, function) FROM activations)
+    AND (cluster, old) NOT IN (SELECT DISTINCT (cluster, function) FROM placements WHERE function IS NOT NULL);
 
 UPDATE windows AS t SET workload = new FROM renames AS r WHERE t.cluster = r.cluster AND workload = old;
 UPDATE superseded_windows AS t SET workload = new FROM renames AS r WHERE t.cluster = r.cluster AND workload = old;

@@ -3,12 +3,14 @@
 The schemas are in `featurestore.schemas.DETAIL_TABLES`. Slowdowns are fractions.
 """
 
+from collections.abc import Mapping, Sequence
+
 import numpy as np
 import pyarrow as pa
 
 from featurestore.arrow_conversion import from_codes, from_floats
-from featurestore.factor_columns import DIMENSIONS, SENSITIVITIES
-from featurestore.schemas import DETAIL_TABLES, FACTORS
+from featurestore.factor_columns import SENSITIVITIES
+from featurestore.schemas import DETAIL_TABLES
 from interference.functions.estimator import InterferenceModel
 from interference.functions.pairs.classify import PairTable
 
@@ -17,34 +19,33 @@ FIT_TABLES = ("pair_evidence", "fits", "baselines", "covariates")
 
 
 def build_fit_tables(
-    functions: pa.Array, node_types: pa.Array, model: InterferenceModel, pairs: PairTable
+    functions: pa.Array,
+    node_types: pa.Array,
+    model: InterferenceModel,
+    pairs: PairTable,
+    descriptions: Mapping[str, Sequence[str]],
 ) -> dict[str, pa.Table]:
-    """Build the `FIT_TABLES` from a fitted model and its pairs."""
+    """Build the `FIT_TABLES` from a fitted model, its pairs, and the text columns of the table ``fits``."""
     fits = model.fits_
     if not fits:
         return {name: DETAIL_TABLES[name].empty_table() for name in FIT_TABLES}
-    # The pairs that overlapped are in the same order in the pair table and in the concatenated fits.
-    rows = np.flatnonzero(pairs.effective_overlaps > 0)
-    overlapped = np.concatenate([fit.effective_overlaps > 0 for fit in fits])
-
-    def pair_column(name: str) -> pa.Array:
-        return from_floats(np.concatenate([getattr(fit, name) for fit in fits])[overlapped])
-
+    records = model.records_
+    rows = np.flatnonzero(records.overlaps > 0)
     baselines = [(fit.victim, node_type, seconds) for fit in fits for node_type, seconds in fit.baselines.items()]
     effects = [(fit.victim, name, float(effect)) for fit in fits for name, effect in fit.covariate_effects.items()]
     type_names = [*node_types.to_pylist(), ""]  # The last element is for type -1.
-    multipliers = [model.multipliers_[victim].get(node_type, np.nan) for victim, node_type, _ in baselines]
+    multipliers = [records.multipliers[victim].get(node_type, np.nan) for victim, node_type, _ in baselines]
     return {
         "pair_evidence": _build_table(
             "pair_evidence",
             victim=from_codes(pairs.victim[rows], functions),
             aggressor=from_codes(pairs.aggressor[rows], functions),
-            estimate=pair_column("slowdown"),
-            error=pair_column("se"),
-            inflation=pair_column("inflation"),
+            estimate=from_floats(np.expm1(records.estimate)[rows]),
+            error=from_floats((records.error * np.exp(records.estimate))[rows]),
+            inflation=from_floats(np.concatenate([fit.inflation for fit in fits])[rows]),
             discovered=pa.array(pairs.discovered[rows]),
-            placebo=from_floats(pairs.placebo[rows]),
-            placebo_error=from_floats(pairs.placebo_se[rows]),
+            placebo=from_floats(records.placebo[rows]),
+            placebo_error=from_floats(records.placebo_se[rows]),
         ),
         "fits": _build_table(
             "fits",
@@ -53,7 +54,8 @@ def build_fit_tables(
             reason=pa.array([fit.reason for fit in fits]),
             noise=from_floats(np.array([fit.noise for fit in fits])),
             drift=from_floats(np.array([fit.drift for fit in fits])),
-            **_build_factor_columns(model, pairs),
+            **_build_factor_columns(model),
+            **{name: pa.array(texts, pa.string()) for name, texts in descriptions.items()},
         ),
         "baselines": _build_table(
             "baselines",
@@ -72,15 +74,25 @@ def build_fit_tables(
     }
 
 
-def _build_factor_columns(model: InterferenceModel, pairs: PairTable) -> dict[str, pa.Array]:
-    factors = model.factors_
-    sensitivity, pressure = model.summarize(pairs)
-    columns = [*sensitivity, *pressure]
-    sides = (factors.sensitivities, factors.has_sensitivity), (factors.pressures, factors.has_pressure)
-    for values, is_known in sides:
-        padded = np.pad(values.T, ((0, len(SENSITIVITIES) - values.shape[1]), (0, 0)))
-        columns += list(np.where(is_known, padded, np.nan))
-    return dict(zip((*FACTORS, *DIMENSIONS), map(from_floats, columns), strict=True))
+def _build_factor_columns(model: InterferenceModel) -> dict[str, pa.Array]:
+    """The mean pressure is 1, also in each dimension. A prediction needs a basis and another function."""
+    is_predicted = model.has_basis_ & (len(model.fits_) > 1)
+    is_aggressor = model.is_victim_ | model.caused_.is_measured
+    typical = np.average(model.suffered_.mean, weights=model.is_victim_ + 1e-9)
+    scale = np.average(model.caused_.factors, axis=0, weights=is_aggressor + 1e-9)
+    columns: dict[str, pa.Array] = {}
+    for name, side, unit, factors in (
+        ("sensitivity", model.suffered_, 1.0, model.suffered_.factors * scale),
+        ("pressure", model.caused_, typical, model.caused_.factors / scale),
+    ):
+        is_known = is_predicted | side.is_measured
+        padded = np.pad(factors.T, ((0, len(SENSITIVITIES) - factors.shape[1]), (0, 0)))
+        values = {"": side.mean / unit, "_low": side.low / unit, "_high": side.high / unit}
+        values |= {"_log_sd": side.log_sd, "_chance": side.probability}
+        values |= {f"_{number}": column for number, column in enumerate(padded, 1)}
+        columns |= {name + suffix: from_floats(np.where(is_known, each, np.nan)) for suffix, each in values.items()}
+        columns |= {f"{name}_is_high": pa.array(side.is_high), f"{name}_is_measured": pa.array(side.is_measured)}
+    return columns
 
 
 def _build_table(name: str, **columns: pa.Array) -> pa.Table:

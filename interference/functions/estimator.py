@@ -9,36 +9,38 @@ and learned attributes end in an underscore. For example::
 from collections.abc import Iterable, Sequence
 from typing import Self
 
-from featurestore.array_types import Floats
+import numpy as np
+
+from featurestore.array_types import Mask
+from featurestore.factor_columns import predict_interval
 from interference.functions.pairs.classify import PairTable, classify_pairs
 from interference.functions.pairs.factors import fit_factors
-from interference.functions.pairs.mean_slowdowns import Figure, average_slowdowns
-from interference.functions.pairs.node_types import fit_multipliers, remove_node_types
-from interference.functions.pairs.posterior import exclude_aggressors
-from interference.functions.regression.victim_fit import fit_victim
-from interference.functions.types import (
-    NO_RELATED_PAIRS,
-    EstimatorOptions,
-    RelatedPairs,
-    SparseFit,
-    VictimDesign,
-    to_sparse_fit,
-)
+from interference.functions.pairs.mean_slowdowns import average_slowdowns
+from interference.functions.pairs.posterior import fit_posterior
+from interference.functions.pairs.records import build_records
+from interference.functions.pairs.usage import Usage, guess_factors
+from interference.functions.regression.victim_fit import fit_sparse
+from interference.functions.types import NO_RELATED_PAIRS, EstimatorOptions, RelatedPairs, SparseFit, VictimDesign
 
 
 class InterferenceModel:
-    """Regresses each function's log duration on its overlap with other functions.
+    """Starts each function from its usage, and updates that with one regression for each victim.
 
-    Victims are independent until empirical Bayes combines them. Training therefore runs the regressions separately
-    for each slice of time, pools them (`pooling`), and calls `combine`.
+    Training runs the regressions separately for each slice of time, pools them (`pooling`), and calls `combine`.
 
     Attributes:
         options: Hyperparameters of the regression and of the classification of pairs.
         related: The functions that work on the same requests.
         may_be_full: Whether the fits may include the effect of full nodes. No pair is then more than suspected.
-        multipliers_: How much more than on its average node each function suffers on each node type.
-        fits_: The regression result of each function, converted to its average node.
-        factors_: The sensitivity and the pressure of each function.
+        fits_: The regression result of each function.
+        records_: The corrected evidence on each pair.
+        cores_: The cores that each function uses while it runs alone, or NaN.
+        factors_: The sensitivity and the pressure of each function in each dimension.
+        posterior_: The posterior of each pair.
+        suffered_: The mean slowdown that each function suffers.
+        caused_: The mean slowdown that it causes.
+        is_victim_: Whether each is a function, and not another workload that only has a caused side.
+        has_basis_: Whether its usage is known, or its runs say something about its neighbours.
     """
 
     def __init__(
@@ -55,26 +57,43 @@ class InterferenceModel:
 
     def fit(self, designs: Iterable[VictimDesign], /) -> Self:
         """Fit one design matrix per function, in order of function code."""
-        return self.combine([to_sparse_fit(fit_victim(design, self.options)) for design in designs])
+        return self.combine([fit_sparse(design, self.options) for design in designs])
 
-    def combine(self, fits: Sequence[SparseFit], usage: Floats | None = None) -> Self:
-        """Learn the factors from finished regressions, one per function in order of function code.
-
-        `usage` is each function's usage of each resource, or NaN, shape (n_functions, n_resources).
-        """
-        related: dict[int, list[int]] = {}
-        for victim, aggressor in self.related.pairs:
-            related.setdefault(victim, []).append(aggressor)
-        fits = [exclude_aggressors(fit, related[fit.victim]) if fit.victim in related else fit for fit in fits]
-        self.multipliers_ = fit_multipliers(fits)
-        self.fits_ = list(map(remove_node_types, fits, self.multipliers_, strict=False))
-        self.factors_ = fit_factors(self.fits_, self.options, usage)
+    def combine(self, fits: Sequence[SparseFit], usage: Usage | None = None) -> Self:
+        """Combine finished regressions, one per function in order of function code, with the functions' usage."""
+        usage = usage or Usage(amounts=np.full((len(fits), 4), np.nan))
+        runs = np.array([fit.rows for fit in fits], np.int64)
+        self.fits_ = fits
+        has_usage = np.isfinite(usage.amounts).any(axis=1)
+        self.is_victim_ = (runs > 0) | has_usage
+        self.records_ = records = build_records(fits, self.related, self.options)
+        has_evidence = records.has_column | (records.rare_precision > 0)
+        self.has_basis_ = has_usage | (np.bincount(records.victim, has_evidence, len(fits)) > 0)
+        guess = guess_factors(usage, records)
+        self.cores_ = guess.cores
+        self.factors_ = fit_factors(records, usage, guess)
+        self.posterior_ = fit_posterior(records, self.factors_, self.options)
+        self.suffered_, self.caused_ = average_slowdowns(
+            records, self.factors_, self.posterior_, self.is_victim_, self.options
+        )
         return self
 
-    def predict(self) -> PairTable:
-        """Return the estimated slowdown, interval, probability and status of each pair that ran together."""
-        return classify_pairs(self.fits_, self.factors_, self.options, self.related, self.may_be_full)
+    def predict(self, is_sampled: Mask | None = None) -> PairTable:
+        """Return the slowdown and the verdict of each pair that ran together.
 
-    def summarize(self, pairs: PairTable) -> tuple[Figure, Figure]:
-        """Return the sensitivity and the pressure that users see, given the result of `predict`."""
-        return average_slowdowns(self.fits_, self.factors_, pairs, self.options)
+        `is_sampled` says for each function whether only a part of its runs is known.
+        """
+        victim, aggressor = self.records_.victim, self.records_.aggressor
+        is_predicted = (victim != aggressor) & self.has_basis_[victim]
+        slowdown = np.where(is_predicted, self.factors_.multiply(victim, aggressor), np.nan)
+        interval = predict_interval(slowdown, self.suffered_.log_sd[victim], self.caused_.log_sd[aggressor])
+        return classify_pairs(
+            self.fits_,
+            self.records_,
+            self.posterior_,
+            np.array([slowdown, *interval]),
+            self.options,
+            self.related,
+            may_be_full=self.may_be_full,
+            is_sampled=np.zeros(len(self.fits_), bool) if is_sampled is None else is_sampled,
+        )

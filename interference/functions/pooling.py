@@ -14,16 +14,17 @@ A victim keeps at most `EstimatorOptions.max_columns` aggressors: first clear sl
 """
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 import numpy as np
 
 from featurestore.array_types import OPEN_END, Floats, Ints, Mask
 from featurestore.arrow_conversion import factorize_rows
 from featurestore.numeric.linalg import Cholesky
-from interference.functions.pairs.systematic_error import RELATIVE_ERROR, SYSTEMATIC_ERROR
 from interference.functions.regression.tail_effects import pool_tail_effects
+from interference.functions.thresholds import MODEL
 from interference.functions.types import (
     PER_AGGRESSOR_DEFAULTS,
     EstimatorOptions,
@@ -37,13 +38,10 @@ _MIN_ERROR = 0.01
 #: The floor after a change is the larger of this value and this share of the estimate.
 _CHANGED_ERROR = 0.03
 _CHANGED_SHARE = 0.25
-#: A contradiction needs a difference of this many standard errors, and this many effective overlaps in the new slice.
-_CONTRADICTION_SE = 3.0
+#: A contradiction needs a clear difference, and this many effective overlaps in the new slice.
 _CONTRADICTION_OVERLAPS = 10.0
 #: In a victim's baselines and noise, the older slices together count as at most this many activations.
 _MAX_OLD_ROWS = 1_000
-#: A slowdown is clear if it exceeds the minimum effect and this many standard errors.
-_CLEAR_SE = 3.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,7 +55,9 @@ class FunctionEvidence:
         periods: For each fit and co-runner, the start of the first and the end of the last slice in which they met,
             in epoch microseconds, shape (n_co_runners, 2).
         versions: A label of the versions and limits with which each function last ran, by name.
+        last_versions: The version of each function's last run.
         os_kernels: The kernel releases that the nodes ran in the last slice.
+        sampled: The share of each function's runs that come from slices in which only a part of them was traced.
     """
 
     functions: tuple[str, ...] = ()
@@ -65,7 +65,21 @@ class FunctionEvidence:
     fits: Sequence[SparseFit] = ()
     periods: Sequence[Ints] = ()
     versions: Mapping[str, str] = field(default_factory=dict)
+    last_versions: Mapping[str, str] = field(default_factory=dict)
     os_kernels: frozenset[str] = frozenset()
+    sampled: Mapping[str, float] = field(default_factory=dict)
+
+
+def add_functions(evidence: FunctionEvidence, names: Sequence[str]) -> FunctionEvidence:
+    """Give the functions that have never run a code and an empty fit."""
+    functions, _ = _extend_codes(evidence.functions, tuple(names))
+    added = [_without_data(code) for code in range(len(evidence.functions), len(functions))]
+    return replace(
+        evidence,
+        functions=functions,
+        fits=[*evidence.fits, *(fit for fit, _ in added)],
+        periods=[*evidence.periods, *(period for _, period in added)],
+    )
 
 
 def pool_evidence(old: FunctionEvidence, new: FunctionEvidence, options: EstimatorOptions) -> FunctionEvidence:
@@ -84,12 +98,16 @@ def pool_evidence(old: FunctionEvidence, new: FunctionEvidence, options: Estimat
         newer[int(function_code[fit.victim])] = _recode(fit, function_code, type_code), period
     fits = []
     periods = []
+    sampled = {}
     for victim in range(len(functions)):
-        before, old_period = older.get(victim) or _without_data(newer[victim][0])
-        after, new_period = newer.get(victim) or _without_data(before)
+        before, old_period = older.get(victim) or _without_data(victim, newer[victim][0].reason)
+        after, new_period = newer.get(victim) or _without_data(victim, before.reason)
         fit = _pool_fits(before, after, is_changed[before.columns] | is_changed[victim], options)
         fit = _limit_columns(fit, options)
         fits.append(replace(fit, victim=victim, functions=len(functions)))
+        name = functions[victim]
+        if n_sampled := before.rows * old.sampled.get(name, 0.0) + after.rows * new.sampled.get(name, 0.0):
+            sampled[name] = n_sampled / fit.rows
         periods.append(_pool_periods(fit, before, old_period, after, new_period))
     return FunctionEvidence(
         functions=functions,
@@ -97,7 +115,9 @@ def pool_evidence(old: FunctionEvidence, new: FunctionEvidence, options: Estimat
         fits=fits,
         periods=periods,
         versions={**old.versions, **new.versions},
+        last_versions={**old.last_versions, **new.last_versions},
         os_kernels=new.os_kernels or old.os_kernels,
+        sampled=sampled,
     )
 
 
@@ -115,7 +135,8 @@ def _recode(fit: SparseFit, function_code: Ints, type_code: Ints) -> SparseFit:
 
     return replace(
         fit,
-        rows_by_node_type={int(type_code[node_type]): rows for node_type, rows in fit.rows_by_node_type.items()},
+        nodes_by_type={int(type_code[node_type]): count for node_type, count in fit.nodes_by_type.items()},
+        rare=recode(fit.rare),
         direct=recode(fit.direct),
         direct_tail=recode(fit.direct_tail),
         by_node_type=recode(fit.by_node_type),
@@ -126,19 +147,20 @@ def _recode(fit: SparseFit, function_code: Ints, type_code: Ints) -> SparseFit:
     )
 
 
-def _without_data(fit: SparseFit) -> tuple[SparseFit, Ints]:
-    """Return the fit and the periods of the same victim in a slice in which it did not run."""
+def _without_data(victim: int, reason: str = "") -> tuple[SparseFit, Ints]:
+    """Return the fit and the periods of a victim in a slice in which it did not run."""
     codes = np.zeros(0, np.int64)
+    by_aggressor: dict[str, Any] = {name: np.full(0, default) for name, default in PER_AGGRESSOR_DEFAULTS.items()}
     empty = SparseFit(
-        victim=fit.victim,
-        functions=fit.functions,
+        victim=victim,
+        functions=victim + 1,
         rows=0,
-        reason=fit.reason or "too few activations",
+        reason=reason or "too few activations",
         co_runners=codes,
         columns=codes,
         log_slowdown=np.zeros(0),
         precision=np.zeros((0, 0)),
-        **{name: getattr(fit, name)[:0] for name in PER_AGGRESSOR_DEFAULTS},
+        **by_aggressor,
     )
     return empty, np.zeros((0, 2), np.int64)
 
@@ -209,12 +231,12 @@ def _pool_fits(old: SparseFit, new: SparseFit, is_changed: Mask, options: Estima
         log_slowdown=log_slowdown,
         precision=precision,
         prior_precision=prior_precision,
-        others=_pool_others(old.others, new.others),
+        rare=_pool_partial_estimates(old.rare, new.rare, co_runners, old_weight),
         baselines=_blend(old.baselines, new.baselines, share),
         covariate_effects=_blend(old.covariate_effects, new.covariate_effects, share),
         drift=new.drift,
         tail=pool_tail_effects(old.tail, new.tail),
-        rows_by_node_type=dict(Counter(old.rows_by_node_type) + Counter(new.rows_by_node_type)),
+        nodes_by_type=dict(Counter(old.nodes_by_type) | Counter(new.nodes_by_type)),
         direct=_pool_partial_estimates(old.direct, new.direct, co_runners, old_weight),
         direct_tail=_pool_partial_estimates(old.direct_tail, new.direct_tail, co_runners, old_weight),
         by_node_type=_pool_partial_estimates(old.by_node_type, new.by_node_type, co_runners, old_weight),
@@ -238,38 +260,54 @@ def _pool_partial_estimates(
     )
 
 
-def _pool_others(old: tuple[float, float], new: tuple[float, float]) -> tuple[float, float]:
-    """Pool two estimates of the slowdown by rare co-runners. These change, so the old one has the higher floor."""
-    if np.isinf(new[1]):
-        return old
-    old_weight = max(old[1], _CHANGED_ERROR) ** -2.0
-    total = old_weight + max(new[1], 1e-9) ** -2.0
-    return new[0] + (old[0] - new[0]) * old_weight / total, total**-0.5
-
-
 def _limit_columns(fit: SparseFit, options: EstimatorOptions) -> SparseFit:
     """Marginalise the least important aggressors, which leaves the estimates and errors of the others unchanged."""
     if len(fit.columns) <= options.max_columns:
         return fit
     at = np.searchsorted(fit.co_runners, fit.columns)
     log_error = fit.se[at] / (1.0 + fit.slowdown[at])
-    is_clear = fit.log_slowdown > np.maximum(_CLEAR_SE * log_error, np.log1p(options.min_effect))
-    by_importance = np.lexsort((fit.effective_overlaps[at], is_clear))
-    dropped = by_importance[: -options.max_columns]
-    remaining = np.sort(by_importance[-options.max_columns :])
-    order = np.append(dropped, remaining)
-    is_dropped = np.isin(fit.co_runners, fit.columns[dropped])
+    is_clear = fit.log_slowdown > np.maximum(MODEL.clear_se * log_error, np.log1p(options.min_effect))
+    dropped = np.lexsort((fit.effective_overlaps[at], is_clear))[: -options.max_columns]
+    return _marginalize(fit, fit.columns[dropped])
+
+
+def forget_functions(evidence: FunctionEvidence, names: Set[str]) -> FunctionEvidence:
+    """Remove all evidence on some functions, as victims and as aggressors."""
+    is_forgotten = np.array([name in names for name in evidence.functions], bool)
+    fits = []
+    periods = []
+    for fit, period in zip(evidence.fits, evidence.periods, strict=True):
+        is_dropped = is_forgotten[fit.co_runners]
+        remaining = drop_aggressors(fit, is_dropped), period[~is_dropped]
+        new_fit, new_period = _without_data(fit.victim) if is_forgotten[fit.victim] else remaining
+        fits.append(new_fit)
+        periods.append(new_period)
+    return replace(evidence, fits=fits, periods=periods)
+
+
+def drop_aggressors(fit: SparseFit, is_dropped: Mask) -> SparseFit:
+    """Remove some of a fit's co-runners, which leaves the estimates and errors of the others unchanged."""
+    if not is_dropped.any():
+        return fit
+    fit = _marginalize(fit, fit.co_runners[is_dropped])
+    return replace(fit, **{name: getattr(fit, name)[~is_dropped] for name in ("co_runners", *PER_AGGRESSOR_DEFAULTS)})
+
+
+def _marginalize(fit: SparseFit, aggressors: Ints) -> SparseFit:
+    """Remove the estimates of some aggressors."""
+    remains = ~np.isin(fit.columns, aggressors)
+    order = np.argsort(remains, kind="stable")
+    is_dropped = np.isin(fit.co_runners, aggressors)
+    parts = {name: getattr(fit, name) for name in ("tail", "rare", "direct", "direct_tail", "by_node_type")}
     return replace(
         fit,
         slowdown=np.where(is_dropped, np.nan, fit.slowdown),
         se=np.where(is_dropped, np.nan, fit.se),
-        columns=fit.columns[remaining],
-        log_slowdown=fit.log_slowdown[remaining],
-        precision=Cholesky(fit.precision[np.ix_(order, order)]).marginal_precision(len(dropped)),
-        prior_precision=fit.prior_precision[remaining],
-        direct=fit.direct.select(np.isin(fit.direct.aggressors, fit.columns[remaining])),
-        direct_tail=fit.direct_tail.select(np.isin(fit.direct_tail.aggressors, fit.columns[remaining])),
-        by_node_type=fit.by_node_type.select(np.isin(fit.by_node_type.aggressors, fit.columns[remaining])),
+        columns=fit.columns[remains],
+        log_slowdown=fit.log_slowdown[remains],
+        precision=Cholesky(fit.precision[np.ix_(order, order)]).marginal_precision(int(np.sum(~remains))),
+        prior_precision=fit.prior_precision[remains],
+        **{name: part.select(~np.isin(part.aggressors, aggressors)) for name, part in parts.items()},
     )
 
 
@@ -279,8 +317,8 @@ def _discount(estimate: Floats, error: Floats, new_overlaps: Floats, is_changed:
     `estimate` and `error` hold the old and the new log slowdowns, NaN where unknown, shape (2, m).
     """
     difference = np.abs(estimate[0] - estimate[1])
-    variance = (error**2).sum(axis=0) + SYSTEMATIC_ERROR**2 + (RELATIVE_ERROR * estimate[1]) ** 2
-    contradicts = (difference**2 > _CONTRADICTION_SE**2 * variance) & (new_overlaps >= _CONTRADICTION_OVERLAPS)
+    variance = (error**2).sum(axis=0) + MODEL.systematic_error**2 + (MODEL.relative_error * estimate[1]) ** 2
+    contradicts = (difference**2 > MODEL.clear_se**2 * variance) & (new_overlaps >= _CONTRADICTION_OVERLAPS)
     floors = (
         np.where(np.isfinite(estimate[1]), _MIN_ERROR, 0.0),
         np.where(is_changed, np.maximum(_CHANGED_ERROR, _CHANGED_SHARE * estimate[0]), 0.0),

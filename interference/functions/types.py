@@ -48,6 +48,7 @@ class EstimatorOptions:
         blocks: Number of time blocks for cluster-robust errors.
         iterations: Maximum number of IRLS iterations.
         pooled: Whether the fit will be pooled with those of other slices of time.
+        samples_rows: Whether a frequent victim is fitted on the rows that `regression.row_sampling` chooses.
         valley_se: Standard errors by which the density between two modes of the duration must fall.
         tolerance: The iterations stop when every step is below this fraction of its standard error. It can be large,
             because `coefficient_estimation` takes another Newton step.
@@ -71,6 +72,7 @@ class EstimatorOptions:
     blocks: int = 24
     iterations: int = 25
     pooled: bool = False
+    samples_rows: bool = False
     valley_se: float = 2.5
     tolerance: float = 0.5
 
@@ -154,6 +156,7 @@ class VictimDesign:
         values: The stored exposures.
         throttled: CPU throttling between 0 and 1, NaN where unknown, shape (n,).
         pressure: Memory pressure between 0 and 1, NaN where unknown, shape (n,).
+        startups: Mean number of runtimes that were starting on the node, shape (n,).
         version: Code of the version, image and limits, shape (n,). None if there is only one.
         concurrency: Cluster-wide concurrency. Without it there is no placebo test.
         end_counts: For each stored exposure, the number of the function's activations that were running just before
@@ -181,6 +184,7 @@ class VictimDesign:
     values: Floats
     throttled: Floats | None = None
     pressure: Floats | None = None
+    startups: Floats | None = None
     version: Ints | None = None
     concurrency: ClusterConcurrency | None = None
     end_counts: Counts | Floats | None = None
@@ -213,6 +217,10 @@ class TailEffects:
     values: Floats = field(default_factory=lambda: np.zeros((0, 4)))
     log_likelihood: Floats = field(default_factory=lambda: np.zeros(0))
     p95_shifts: Floats = field(default_factory=lambda: np.zeros(0))
+
+    def select(self, rows: Mask) -> TailEffects:
+        """Return the evidence on some of the aggressors."""
+        return TailEffects(self.aggressors[rows], self.values[rows], self.log_likelihood[rows], self.p95_shifts)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -247,7 +255,8 @@ class _SlowdownFit:
     Attributes:
         victim: Function code of the victim.
         rows: Number of activations with a known duration, before subsampling.
-        reason: Why the victim was not fitted. Empty if it was.
+        reason: Why the regression with its controls was not fitted. Empty if it was. The columns of such a victim
+            only inform predictions.
         slowdown: Estimated slowdown before empirical Bayes shrinkage, shape (a,).
         se: Its standard error, shape (a,).
         placebo: Effect on the log duration of one more activation of the aggressor on any node, shape (a,).
@@ -260,7 +269,7 @@ class _SlowdownFit:
             closest to normal on this scale.
         precision: Inverse covariance of these values with the covariates marginalised, shape (m, m).
         prior_precision: The part of its diagonal that comes from the weak prior on the slowdowns, shape (m,).
-        others: The slowdown by one activation of any co-runner without a column, and its standard error.
+        rare: The co-runners that met the victim too rarely for a column.
         baselines: Duration without interference, by node type code.
         noise: Standard deviation of the log duration.
         drift: Mean residual of the newest time block, divided by its standard error.
@@ -268,7 +277,7 @@ class _SlowdownFit:
         end_corrected: Whether the end-of-run correction was applied.
         tail: Effects on a share of the activations, which `slowdown` does not include.
         node_doubt: Share of the draws of the activations' nodes that differ from the most likely node.
-        rows_by_node_type: Number of activations by node type code.
+        nodes_by_type: Number of the nodes on which the victim ran, by node type code.
         direct: The result of `regression.direct_comparison` for the durations without their slow modes.
         direct_tail: The same for the slowest runs, with their modes. It can show a tail effect.
         by_node_type: The slowdowns on each node type. Empty if the victim ran on only one.
@@ -288,7 +297,7 @@ class _SlowdownFit:
     log_slowdown: Floats
     precision: Floats
     prior_precision: Floats = field(default_factory=lambda: np.zeros(0))
-    others: tuple[float, float] = (0.0, float("inf"))
+    rare: PartialEstimates = field(default_factory=PartialEstimates)
     baselines: Mapping[int, float] = field(default_factory=dict)
     noise: float = float("nan")
     drift: float = float("nan")
@@ -296,7 +305,7 @@ class _SlowdownFit:
     end_corrected: bool = False
     tail: TailEffects = field(default_factory=TailEffects)
     node_doubt: float = 0.0
-    rows_by_node_type: Mapping[int, int] = field(default_factory=dict)
+    nodes_by_type: Mapping[int, int] = field(default_factory=dict)
     direct: PartialEstimates = field(default_factory=PartialEstimates)
     direct_tail: PartialEstimates = field(default_factory=PartialEstimates)
     by_node_type: PartialEstimates = field(default_factory=PartialEstimates)

@@ -1,37 +1,45 @@
-"""Evaluate the classifier on the functions whose class was measured."""
+"""Cross-validate the classifier on the functions whose sides were measured, to show how much usage says."""
 
 from collections.abc import Mapping, Sequence
 
 import numpy as np
+import pandas as pd
 
 from featurestore.records.interference_classes import CLASS_BY_SIDES, PREDICTED_COUNTS, SIDES
-from interference.profiles.side_classifier import SidePredictions
+
+#: A side is tested if this many functions are high, and this many low.
+_FOLDS = 3
 
 
-def score_classifier(
-    predictions: Sequence[SidePredictions], labels: Sequence[Mapping[str, bool]], classes: Mapping[str, str]
-) -> dict[str, float]:
-    """Return the cross-validated figures that `describe_classifier` and `read_class_scores` read.
+def score_classifier(usage: pd.DataFrame, labels: Sequence[Mapping[str, bool]]) -> dict[str, float]:
+    """Return the figures that `describe_classifier` and `read_class_scores` read.
 
-    A side that was not tested for a function counts as predicted low. A ratio without cases is left out.
+    A side that was not tested for a function counts as low. A ratio without cases is left out.
 
     Args:
-        predictions: The results for the caused and the suffered side.
-        labels: For both sides, whether it was measured to be high, by function.
-        classes: The measured class of each workload that has one.
+        usage: The amounts that each function uses, indexed by name.
+        labels: For the caused and the suffered side, whether it was measured to be high, by workload.
     """
     figures: dict[str, float] = {}
-    for name, side, is_high in zip(SIDES, predictions, labels, strict=True):
-        if side.out_of_fold:
-            n_right = sum(guess == is_high[function] for function, guess in side.out_of_fold.items())
-            figures[f"{name}/accuracy"] = n_right / len(side.out_of_fold)
-            figures[f"{name}/examples"] = len(side.out_of_fold)
-            figures[f"{name}/has_skill"] = int(side.has_skill)
-    noisy, sensitive = (side.out_of_fold for side in predictions)
-    tested = [name for name in classes if name in noisy or name in sensitive]
+    guesses = {}
+    for side, is_high in zip(SIDES, labels, strict=True):
+        examples = usage[usage.index.isin(is_high)].dropna(how="all").astype(float)
+        truth = np.array([is_high[name] for name in examples.index], bool)
+        if np.bincount(truth, minlength=2).min() >= _FOLDS:
+            from sklearn.model_selection import cross_val_predict  # Slow to import.
+
+            from interference.classifier import InterferenceClassifier
+
+            predicted = cross_val_predict(InterferenceClassifier(), examples.to_numpy(), truth, cv=_FOLDS)
+            guesses[side] = dict(zip(examples.index, predicted.tolist(), strict=True))
+            figures |= {f"{side}/accuracy": float(np.mean(predicted == truth)), f"{side}/examples": len(truth)}
+    tested = sorted(set(labels[0]).intersection(labels[1], set().union(*guesses.values())))
     if tested:
-        predicted = [CLASS_BY_SIDES[noisy.get(name, False), sensitive.get(name, False)] for name in tested]
-        figures |= _score_classes([classes[name] for name in tested], predicted)
+        measured, predicted = (
+            [CLASS_BY_SIDES[noisy.get(name, False), sensitive.get(name, False)] for name in tested]
+            for noisy, sensitive in (labels, [guesses.get(side, {}) for side in SIDES])
+        )
+        figures |= _score_classes(measured, predicted)
     return figures
 
 

@@ -1,8 +1,8 @@
 """Resource profiles of functions: measured from pod usage samples, or declared in workflows.
 
-For each step, function and node, the usage of the function's pods is divided by the time that its activations ran
-there. Quantiles over these steps are weighted by the same time, so that idle pods do not distort the profile. Memory
-is not a rate: it is the working set of one pod.
+For each step, function and node, the usage of the function's pods, less their idle usage, is divided by the time that
+its activations ran there. The usage of an adjacent idle step counts too, because counters can lag.
+Quantiles over these steps are weighted by the running time. Memory is not a rate: it is the working set of one pod.
 
 A share is an amount divided by a node's capacity. If nodes do not report it, the highest observed usage stands in for
 it. A level rates a share as "low", "medium" or "high".
@@ -11,18 +11,21 @@ it. A level rates a share as "low", "medium" or "high".
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
+import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from featurestore.array_types import Floats, Ints
+from featurestore.array_types import OPEN_END, Floats, Ints, Mask
 from featurestore.arrow_conversion import to_codes, to_floats, to_ints, to_micros
-from featurestore.numeric.grouping import search_in_groups
+from featurestore.numeric.grouping import join_as_of, search_in_groups
+from featurestore.numeric.quantiles import grouped_quantiles
+from featurestore.numeric.step_function import StepFunction
 from interference.functions.attribution.pod_usage_samples import join_usage_to_pods
 from interference.functions.features.activation_arrays import Activations
-from interference.functions.features.concurrency import build_integrals
 from pipeline.records import Workflow
 from pipeline.workload_names import WorkloadName
 
@@ -38,7 +41,7 @@ AMOUNT_METRICS: Mapping[str, tuple[str, ...]] = {
 }
 _METRIC_NAMES = pa.array([metric for metrics in AMOUNT_METRICS.values() for metric in metrics])
 
-#: Steps in which a function ran for a smaller share of the time are ignored, because they mostly measure idling.
+#: A step in which a function ran for a smaller share of the time counts only if its idle usage is steady enough.
 _MIN_BUSY_SHARE = 0.02
 #: Smaller `AMOUNTS` are low on any node: a tenth of a core, OpenWhisk's smallest memory size, and 1 MB/s.
 SMALL_AMOUNTS = np.array([0.1, 128 * 2**20, 1e6, 1e6])
@@ -46,8 +49,8 @@ SMALL_AMOUNTS = np.array([0.1, 128 * 2**20, 1e6, 1e6])
 #: adds at most half of a small amount. A shorter step counts only if it used twice what its starts can explain, or
 #: little even with them.
 MIN_BUSY_S_PER_START = 20.0
-#: The usage of a pod's start can appear this much before or after its first activation.
-_START_BLUR_US = 15_000_000
+#: Counters are read at intervals, so usage can appear this much before or after the activation that caused it.
+_BLUR_US = 15_000_000
 #: Lower bounds for what nodes do not report: a small virtual machine, gigabit Ethernet and a basic solid-state disk.
 _MIN_CAPACITY = (2.0, 8.0 * 2**30, 125e6, 200e6)
 #: Level thresholds are fitted to an evenly spaced sample of at most this many shares.
@@ -94,16 +97,27 @@ def empty_profiles() -> Profiles:
 
 
 def measure_amounts(
-    activations: Activations, placements: pa.Table, usage: pa.Table, step_us: int
-) -> tuple[Profiles, Floats]:
-    """Measure each function's resource usage in absolute units, leaving `Profiles.share` as NaN.
+    activations: Activations, placements: pa.Table, usage: pa.Table, step_us: int, is_old: Mask
+) -> tuple[Profiles, Floats, Floats]:
+    """Measure the usage of each function's newest version in absolute units, leaving `Profiles.share` as NaN.
 
-    The rows that cover all node types together come first.
+    `is_old` marks the activations of older versions. They count only while the newest has no step of its own.
 
     Returns:
-        The profiles, and for each amount the highest usage of one function on one node.
+        The profiles, with the rows for all node types first. For each amount, the highest usage of one function on
+        one node. For each function, the cores of its older versions, or NaN.
     """
     steps = _usage_by_step(activations, placements, usage, step_us)
+    peak_usage = np.array([steps[amount].total.max(initial=0.0) for amount in AMOUNTS])
+    n_functions = len(activations.functions)
+    old_until = np.full(n_functions, -OPEN_END)
+    np.maximum.at(old_until, activations.function[is_old], activations.end[is_old])
+    cpu = steps["cpu_cores"]
+    is_new = cpu.time - step_us >= old_until[cpu.function]
+    old_until[np.bincount(cpu.function[is_new], minlength=n_functions) == 0] = -OPEN_END
+    older = cpu.select(cpu.time - step_us < old_until[cpu.function])
+    old_cores = _weighted_quantiles(older.function, older, n_functions)[:, 0]
+    steps = {amount: step.select(step.time - step_us >= old_until[step.function]) for amount, step in steps.items()}
     # A key is a function and a node type. Slot 0 of each function is for all node types together.
     n_slots = len(activations.node_types) + 1
     n_keys = len(activations.functions) * n_slots
@@ -120,8 +134,7 @@ def measure_amounts(
     p95 = quantiles[keys, :, 1]
     seconds = _mean_execution(activations)[function] if len(function) else np.zeros(0)
     invocation = p50 * np.where(np.array(AMOUNTS) == "memory_bytes", 1.0, seconds[:, None])
-    peak_usage = np.array([steps[amount].total.max(initial=0.0) for amount in AMOUNTS])
-    return Profiles(function, slot - 1, p50, p95, invocation, np.full_like(p50, np.nan)), peak_usage
+    return Profiles(function, slot - 1, p50, p95, invocation, np.full_like(p50, np.nan)), peak_usage, old_cores
 
 
 def read_declared_amounts(declared: pa.Table) -> Floats:
@@ -241,8 +254,7 @@ def _natural_breaks(values: Floats) -> tuple[float, float]:
     return lower, upper
 
 
-@dataclass(frozen=True, slots=True)
-class _StepUsage:
+class _StepUsage(NamedTuple):
     """The usage of one resource, with a row per function, node and sampling interval.
 
     `total` is the usage of all the function's pods on the node. `value` is per second of running, or per pod for
@@ -254,6 +266,10 @@ class _StepUsage:
     value: Floats
     total: Floats
     busy_seconds: Floats
+    time: Ints
+
+    def select(self, rows: Mask) -> _StepUsage:
+        return _StepUsage._make(column[rows] for column in self)
 
 
 def _usage_by_step(
@@ -262,28 +278,56 @@ def _usage_by_step(
     type_of_node = np.full(len(activations.nodes) + 1, -1, np.int64)
     type_of_node[activations.node[::-1]] = activations.node_type[::-1]  # The node's first activation wins.
     samples = _function_samples(activations, placements, usage)
-    busy_time = _BusyTime(activations if len(samples) else activations.take(np.zeros(0, np.int64)))
     by_amount = {}
     for amount, metrics in AMOUNT_METRICS.items():
         rows = samples.filter(pc.is_in(samples["metric"], pc.index_in(pa.array(metrics), value_set=_METRIC_NAMES)))
         sums = rows.group_by(["function", "node", "at"]).aggregate([("value", "sum"), ("pod", "count_distinct")])
         function, node, time = (to_ints(sums[name], 0) for name in ("function", "node", "at"))
         total = to_floats(sums["value_sum"])
-        seconds = busy_time.between(function, node, time - step_us, time)
+        seconds = _measure_busy_time(activations, function, node, time, step_us)
+        pods = to_floats(sums["pod_count_distinct"])
         busy = seconds >= _MIN_BUSY_SHARE * step_us / 1e6
         if amount == "memory_bytes":
-            value = total / to_floats(sums["pod_count_distinct"])
+            value = total / pods
+            busy = seconds > 0
         else:
-            value = total * (step_us / 1e6) / np.maximum(seconds, 1e-9)
-            starts = _count_cold_starts(activations, function, node, time - step_us, time)
+            has_runs = seconds > 0
+            owner = _find_owners(function * len(type_of_node) + node, time, has_runs, max(step_us, _BLUR_US))
+            idle, upper = _estimate_idle(function, total / pods, has_runs, owner < 0).T * pods
+            owner = np.where(owner < 0, np.arange(len(owner)), owner)
+            per_second = (step_us / 1e6) / np.maximum(seconds, 1e-9)
+            value = np.maximum(np.bincount(owner, total - np.nan_to_num(idle), len(owner)), 0.0) * per_second
             small = SMALL_AMOUNTS[AMOUNTS.index(amount)]
+            busy |= has_runs & ((upper - idle) * per_second <= np.maximum(value, small) / 2)
+            starts = _count_cold_starts(activations, function, node, time - step_us, time)
+            np.maximum.at(starts, owner, starts.copy())
             runs_long = seconds >= MIN_BUSY_S_PER_START * starts
             exceeds_starts = value * seconds >= small * MIN_BUSY_S_PER_START * starts
             busy &= runs_long | exceeds_starts | (value < small)
-        by_amount[amount] = _StepUsage(
-            function[busy], type_of_node[node[busy]], value[busy], total[busy], seconds[busy]
-        )
+        by_amount[amount] = _StepUsage(function, type_of_node[node], value, total, seconds, time).select(busy)
     return by_amount
+
+
+def _find_owners(series: Ints, time: Ints, has_runs: Mask, reach_us: int) -> Ints:
+    """Return the step whose runs may have caused each step's usage, or -1. Counters lag more often than they lead."""
+    rows = np.append(np.flatnonzero(has_runs), -1)
+    owner = np.full(len(time), -1)
+    for lead_us in (reach_us, 0):
+        nearest = rows[join_as_of(series[has_runs], time[has_runs], series, time + lead_us)]
+        owner = np.where((nearest >= 0) & (np.abs(time[nearest] - time) <= reach_us), nearest, owner)
+    return owner
+
+
+def _estimate_idle(function: Ints, usage: Floats, has_runs: Mask, is_quiet: Mask) -> Floats:
+    """Return for each step the usual and a high usage of an idle pod, shape (n_steps, 2), or NaN if it never idles.
+
+    If all its idle steps are next to a run, they may hold that run's usage. The steps with runs then set a limit.
+    """
+    quiet, idle, busy = (
+        grouped_quantiles(function[rows], usage[rows], int(function.max(initial=0)) + 1, (0.5, 0.85))[function]
+        for rows in (is_quiet, ~has_runs, has_runs)
+    )
+    return np.where(np.isnan(quiet), np.minimum(idle, busy), quiet)
 
 
 def _count_cold_starts(activations: Activations, function: Ints, node: Ints, since: Ints, until: Ints) -> Ints:
@@ -293,7 +337,7 @@ def _count_cold_starts(activations: Activations, function: Ints, node: Ints, sin
     order = np.argsort(keys, kind="stable")
     wanted = function * len(activations.nodes) + node
     search = partial(search_in_groups, keys[order], activations.start[cold][order], wanted)
-    return search(until + _START_BLUR_US, "left") - search(since - _START_BLUR_US, "left")
+    return search(until + _BLUR_US, "left") - search(since - _BLUR_US, "left")
 
 
 def _function_samples(activations: Activations, placements: pa.Table, usage: pa.Table) -> pa.Table:
@@ -318,34 +362,19 @@ def _function_samples(activations: Activations, placements: pa.Table, usage: pa.
     )
 
 
-class _BusyTime:
-    """Looks up how long the activations of a function ran on a node within an interval."""
-
-    def __init__(self, activations: Activations) -> None:
-        placed = activations.node >= 0
-        self._n_nodes = max(1, len(activations.nodes))
-        key = activations.function[placed].astype(np.int64) * self._n_nodes + activations.drawn_node[placed]
-        self._keys, code = np.unique(key, return_inverse=True)
-        start = activations.start[placed] / 1e6
-        end = activations.end[placed] / 1e6
-        self._integrals = build_integrals(code, start, end, len(self._keys))
-
-    def between(self, function: Ints, node: Ints, since: Ints, until: Ints) -> Floats:
-        """Return the seconds that a function's activations ran on a node, per query. Bounds are in microseconds."""
-        key = function * self._n_nodes + node
-        seconds = np.zeros(len(key))
-        order = np.argsort(key, kind="stable")
-        distinct, first = np.unique(key[order], return_index=True)
-        for wanted, rows in zip(distinct, np.split(order, first)[1:], strict=True):
-            code = int(np.searchsorted(self._keys, wanted))
-            if code < len(self._keys) and self._keys[code] == wanted:
-                points = slice(self._integrals.offsets[code], self._integrals.offsets[code + 1])
-                times = self._integrals.times[points]
-                integral = self._integrals.integral[points]
-                # Subtract as integers, so that rounding does not depend on the other functions.
-                area = (integral - integral[0]) / 1e6
-                seconds[rows] = np.interp(until[rows], times, area) - np.interp(since[rows], times, area)
-        return seconds
+def _measure_busy_time(activations: Activations, function: Ints, node: Ints, until: Ints, step_us: int) -> Floats:
+    """Return the seconds for which a function ran on a node in the step that ends at `until`, per query."""
+    placed = np.flatnonzero(activations.node >= 0)
+    n_nodes = len(activations.nodes)
+    keys = activations.function[placed].astype(np.int64) * n_nodes + activations.drawn_node[placed]
+    runs = pd.Series(keys).groupby(keys).indices if len(until) else {}
+    seconds = np.zeros(len(until))
+    for key, queries in pd.Series(until).groupby(function * n_nodes + node).indices.items():
+        if key in runs:
+            rows = placed[runs[key]]
+            running = StepFunction.from_intervals(activations.start[rows], activations.end[rows], np.ones(len(rows)))
+            seconds[queries] = running.mean(until[queries] - step_us, until[queries]) * step_us / 1e6
+    return seconds
 
 
 def node_capacity(specs: pa.Table, peak_usage: Floats, node_types: pa.Array) -> Floats:

@@ -1,9 +1,8 @@
 """Summarise the pair table as one interference profile per workload.
 
 A profile has two *sides*: the slowdown that the workload causes, and the slowdown that it suffers. The *score* of a
-side is the mean over the other workloads. For a function, that follows from its sensitivity or its pressure
-(`interference.functions.pairs.mean_slowdowns`), which include the functions that it never met. So it needs enough
-runs next to others, but with no particular neighbour. Any other workload needs a measured pair.
+side is the mean over the other workloads. For a function, the posterior gives the score and the probability that it
+is high (`interference.functions.pairs.mean_slowdowns`). Any other workload needs a measured pair.
 
 References:
     Delimitrou and Kozyrakis, Paragon, ASPLOS (2013) 77.
@@ -28,23 +27,14 @@ from featurestore.records.interference_classes import (
     ClassSource,
     InterferenceClass,
 )
-from featurestore.records.verdicts import PairStatus, Reason, Verdict
+from featurestore.records.verdicts import THRESHOLDS, PairStatus, Reason, Verdict
 from featurestore.schemas import INTERFERENCE_PROFILES
+from interference.functions.thresholds import MODEL
 from interference.profiles.classifier_scores import score_classifier
 from interference.profiles.function_profiles import AMOUNTS, RESOURCES
-from interference.profiles.side_classifier import MAX_DOUBT, MIN_CONFIDENCE, SidePredictions, predict_side
+from pipeline.formats import count_noun
 from pipeline.function_names import is_unidentified
 
-#: The mean over hundreds of functions dilutes a few harmful pairs. So from this share of `MIN_SCORE` on, a function's
-#: side is never low, and several found pairs make it high.
-_MARGIN = 0.5
-#: A side is low if its interval lies below that margin, or if at least this many of its measured pairs, and half of
-#: them, are found or cleared.
-_MIN_DECIDED_PAIRS = 3
-#: Any function looks insensitive next to quiet neighbours, and quiet next to insensitive ones. So a low side
-#: also needs a partner that has a found pair in that role, or else this many partners, or half of all functions.
-#: If 15 % of the functions are noisy, 20 partners include one with a probability of 96 %.
-_MIN_ARBITRARY_PARTNERS = 20
 #: A function's slowdowns are compared with the usage of at least this many neighbours.
 _MIN_NEIGHBOURS_FOR_RESOURCE = 5
 #: Level of the one-sided test for a resource.
@@ -55,18 +45,25 @@ _Profile = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class _Side:
-    """One side of a profile. Without enough evidence, it is neither high nor low."""
+    """One side of a profile. Without enough evidence, it is neither high nor low.
+
+    `probability` is that of a high side, or None if the workload's own pairs decide it.
+    """
 
     score: float | None = None
     resource: str = ""
     has_found_pair: bool = False
-    has_harmful_pair: bool = False  # found or suspected
     is_high: bool = False
     is_low: bool = False
+    probability: float | None = None
 
     @property
     def is_known(self) -> bool:
         return self.is_high or self.is_low
+
+    @property
+    def is_measured(self) -> bool:
+        return self.is_known and self.probability is None
 
 
 def build_interference_profiles(
@@ -76,25 +73,24 @@ def build_interference_profiles(
     fits: pa.Table,
     *,
     imported: Mapping[str, str] | None = None,
+    earlier: pa.Table | None = None,
     may_be_full: bool = False,
 ) -> tuple[pa.Table, dict[str, float]]:
-    """Profile the workloads that have a measured pair, and predict the functions' sides that are not measured.
+    """Profile the functions, and the other workloads that have a measured pair.
 
     The arguments are the model's tables of the same names. If the nodes `may_be_full`, no factor makes a side high.
-    An `imported` class fills the sides that were not measured, in place of a prediction.
+    An `imported` class fills the sides that were not measured, in place of a prediction. `earlier` is the result for
+    the previous model.
 
     Returns:
-        An `INTERFERENCE_PROFILES` table, which omits the workloads that are no functions and have no measured pair,
-        and the figures of `score_classifier`.
+        An `INTERFERENCE_PROFILES` table, and the figures of `score_classifier`.
     """
     usage = to_frame(functions)
     usage = usage[usage["node_type"] == ""].set_index("function")
     estimates = _select_estimates(pairs, window_pairs)
     measured = estimates[estimates["status"] == PairStatus.OBSERVED].dropna(subset="slowdown")
     factors = to_frame(fits).set_index("function")
-    factors.loc[
-        factors.index.map(is_unidentified).to_numpy(bool) | may_be_full, ["sensitivity_low", "pressure_low"]
-    ] = 0.0
+    factors["is_doubtful"] = factors.index.map(is_unidentified).to_numpy(bool) | may_be_full
     from_activations = measured[measured["signal"].isna()]
     has_found_pair = (
         from_activations["verdict"].eq(Verdict.FOUND).groupby(from_activations["victim"]).transform("any")
@@ -102,78 +98,44 @@ def build_interference_profiles(
     for _, own_pairs in from_activations[has_found_pair].groupby("victim"):
         measured.loc[own_pairs.index, "resource"] = _infer_resources(own_pairs, usage)
 
-    caused = _summarize_sides(measured, _score_sides(estimates, factors, "aggressor"), "aggressor", usage.index)
-    suffered = _summarize_sides(measured, _score_sides(estimates, factors, "victim"), "victim", usage.index)
-    labels = [{name: side.is_high for name, side in sides.items() if side.is_known} for sides in (caused, suffered)]
-    predictions = [
-        predict_side(usage, measured.set_index(role), is_high)
-        for role, is_high in zip(("aggressor", "victim"), labels, strict=True)
-    ]
+    caused, suffered = (_summarize_sides(measured, factors, role) for role in ("aggressor", "victim"))
     obstacles = _find_obstacles(estimates, factors, usage)
+    fit_rows = {row["function"]: row for row in fits.to_pylist()}
+    previous = {} if earlier is None else {row["workload"]: row for row in earlier.to_pylist()}
     rows = []
-    measured_classes = {}
     imported = imported or {}
     for name in sorted({*caused, *suffered, *usage.index, *imported}):
         sides = caused.get(name, _Side()), suffered.get(name, _Side())
-        profile = _combine_sides(*sides)
-        if "class_source" in profile:
-            measured_classes[name] = profile["interference_class"]
-        filled = _fill_sides(imported[name], sides) if name in imported else None
-        if filled is None:
-            profile = _complete_profile(name, *sides, predictions)
-        elif filled != profile["interference_class"]:
-            # The reason names the side that was not measured.
-            reason = profile["class_reason"] if any(side.is_known for side in sides) else ""
-            profile |= {"interference_class": filled, "class_source": ClassSource.IMPORTED, "class_reason": reason}
-        if name in obstacles and not profile.get("class_source") and name not in suffered:
-            profile["class_reason"] = obstacles[name]
-        rows.append({"workload": name, **profile})
-    return pa.Table.from_pylist(rows, INTERFERENCE_PROFILES), score_classifier(predictions, labels, measured_classes)
+        fit = fit_rows.get(name, {})
+        profile = _combine_sides(*sides, fit)
+        if not profile["class_source"] and not any(side.is_measured for side in sides):
+            profile["class_reason"] = obstacles.get(name) or fit.get("doubt") or profile["class_reason"]
+        if name in imported:
+            profile |= _fill_sides(imported[name], sides, profile)
+        rows.append({"workload": name, **profile, **_track_version(fit, previous.get(name, {}))})
+    labels = [
+        {name: side.is_high for name, side in sides.items() if side.is_measured} for sides in (caused, suffered)
+    ]
+    return pa.Table.from_pylist(rows, INTERFERENCE_PROFILES), score_classifier(usage[list(AMOUNTS)], labels)
 
 
 def _select_estimates(pairs: pa.Table, window_pairs: pa.Table) -> pd.DataFrame:
     """Return the pairs of two different workloads, with the resource that the window model names."""
     keys = ["victim", "aggressor"]
-    rows = to_frame(
-        pairs.select(
-            [*keys, "status", "verdict", "reason", "slowdown", "probability", "effective_overlaps", "signal"]
-        )
-    )
+    rows = to_frame(pairs.select([*keys, "status", "verdict", "reason", "slowdown", "signal"]))
     rows = rows[rows["victim"] != rows["aggressor"]]
     resources = to_frame(window_pairs.select([*keys, "resource"]))
     return rows.merge(resources, how="left", on=keys)
-
-
-def _score_sides(estimates: pd.DataFrame, factors: pd.DataFrame, role: str) -> pd.DataFrame:
-    """Return each workload's `score` in a role, and for a function with a factor its interval `low` to `high`."""
-    own, other = ("sensitivity", "pressure") if role == "victim" else ("pressure", "sensitivity")
-    figures = factors[[own, f"{own}_low", f"{own}_high"]].astype(float).set_axis(["score", "low", "high"], axis=1)
-    if role == "aggressor":
-        figures *= factors["sensitivity"].astype(float).mean()
-    figures = figures.dropna()
-    has_met = factors.index.isin(estimates["aggressor" if role == "victim" else "victim"].unique())
-    partners = factors.index[has_met | factors[other].notna()]
-    n_partners = pd.Series(len(partners) - figures.index.isin(partners), figures.index).clip(lower=1)
-    figures.loc[n_partners < _MIN_DECIDED_PAIRS, ["low", "high"]] = np.nan
-
-    # A figure already includes the pairs from activations.
-    listed = estimates[estimates["status"].isin([PairStatus.OBSERVED, PairStatus.PREDICTED])]
-    listed = listed[listed["signal"].notna() | ~listed[role].isin(figures.index)]
-    names = figures.index.union(listed[role][listed["status"] == PairStatus.OBSERVED].unique())
-    pairs = listed.groupby(role)["slowdown"].agg(["sum", "count"]).reindex(names, fill_value=0)
-    figures = figures.reindex(names)
-    share = pairs["count"] / (pairs["count"] + n_partners.reindex(names, fill_value=0))
-    score = (1.0 - share) * figures["score"].fillna(0.0) + share * pairs["sum"] / pairs["count"].clip(lower=1)
-    return figures.assign(score=score.astype(float).clip(lower=0.0)).dropna(subset="score")
 
 
 def _find_obstacles(estimates: pd.DataFrame, fits: pd.DataFrame, usage: pd.DataFrame) -> dict[str, str]:
     """Return why more runs of the same kind would not show the sensitivity of some functions."""
     has_run = usage["activations"].reindex(fits.index, fill_value=0) > 0
     is_inseparable = estimates["reason"].isin([Reason.INSEPARABLE, Reason.CALLS]).groupby(estimates["victim"]).all()
+    lacks_input = fits["doubt"].isin([ClassReason.NO_USAGE, ClassReason.NO_NODE_SIZE])
     rules = {
         ClassReason.INSEPARABLE: is_inseparable,
-        ClassReason.NO_NEIGHBOURS: fits["reason"].eq("no neighbours"),
+        ClassReason.NO_NEIGHBOURS: (fits["reason"].eq("no neighbours") & ~lacks_input) | (has_run & (len(fits) == 1)),
         ClassReason.CONSTANT_DURATION: fits["reason"].eq("constant duration"),
         ClassReason.NO_USABLE_RUNS: fits["runs"].eq(0) & has_run,
     }
@@ -209,35 +171,44 @@ def _rises_with(slowdown: Floats, amount: Floats) -> bool:
     return bool(scipy.special.betainc(shape, shape, (1 - correlation) / 2) < _SIGNIFICANCE / len(RESOURCES))
 
 
-def _summarize_sides(
-    measured: pd.DataFrame, scores: pd.DataFrame, role: str, functions: pd.Index
-) -> dict[str, _Side]:
+def _summarize_sides(measured: pd.DataFrame, fits: pd.DataFrame, role: str) -> dict[str, _Side]:
+    factor = "sensitivity" if role == "victim" else "pressure"
+    unit = 1.0 if role == "victim" else fits["sensitivity"].astype(float).mean()
+    figures = {str(name): row for name, row in fits[fits[factor].notna()].to_dict("index").items()}
+    n_partners = fits["pressure" if role == "victim" else "sensitivity"].count() - 1
+    # A function's figure already includes the pairs from activations.
+    others = measured[measured["signal"].notna() | ~measured[role].isin(figures)]
+    totals = others.groupby(role)["slowdown"].sum()
+    n_others = Counter(others[role])
     harmful = measured[measured["verdict"] == Verdict.FOUND]
     resources = {name: _find_main_resource(own_pairs) for name, own_pairs in harmful.groupby(role)}
     counts = Counter(zip(measured[role], measured["verdict"], strict=True))
-    partner = "victim" if role == "aggressor" else "aggressor"
-    decided = measured[measured["verdict"].isin([Verdict.FOUND, Verdict.CLEARED])]
-    with_revealing_partner = set(decided[role][decided[partner].isin(harmful[partner])])
     sides = {}
-    n_pairs = Counter(measured[role])
-    for name, score, low, high in scores.itertuples():
+    for name in {*figures, *n_others}:
         n_found = counts[name, Verdict.FOUND]
-        n_required = max(_MIN_DECIDED_PAIRS, n_pairs[name] / 2)
-        if name in functions and name not in with_revealing_partner:
-            n_required = max(n_required, min(_MIN_ARBITRARY_PARTNERS, len(functions) / 2))
-        has_enough_verdicts = n_found + counts[name, Verdict.CLEARED] >= n_required
-        is_near = score >= _MARGIN * MIN_SCORE
-        is_high = score >= MIN_SCORE and (n_found > 0 or low >= _MARGIN * MIN_SCORE)
-        is_high = is_high or (is_near and n_found >= _MIN_DECIDED_PAIRS and name in functions)
-        is_clearly_low = has_enough_verdicts and not (is_near and name in functions)
-        sides[name] = _Side(
-            score=score,
-            resource=resources.get(name, ""),
-            has_found_pair=n_found > 0,
-            has_harmful_pair=n_found + counts[name, Verdict.SUSPECTED] > 0,
-            is_high=is_high,
-            is_low=score < MIN_SCORE and (is_clearly_low or high < _MARGIN * MIN_SCORE),
+        fit = figures.get(name)
+        weight, figure = (0, 0.0) if fit is None else (max(n_partners, 1), unit * fit[factor])
+        score = (totals.get(name, 0.0) + weight * figure) / (n_others[name] + weight)
+        side = _Side(
+            max(score, 0.0), resources.get(name, ""), n_found > 0, is_high=score >= MIN_SCORE and n_found > 0
         )
+        if fit is None:
+            n_verdicts = n_found + counts[name, Verdict.CLEARED]
+            is_low = score < MIN_SCORE and n_verdicts >= max(MODEL.found_pairs, n_others[name] / 2)
+            sides[name] = replace(side, is_low=is_low)
+        # The mean over hundreds of functions dilutes a few harmful pairs.
+        elif side.is_high or (score >= MIN_SCORE / 2 and n_found >= MODEL.found_pairs):
+            sides[name] = replace(side, is_high=True)
+        elif fit["basis"] or fit[f"{factor}_is_measured"]:
+            probability = min(fit[f"{factor}_chance"], THRESHOLDS.likely / 2 if fit["is_doubtful"] else 1.0)
+            is_high = fit[f"{factor}_is_high"] and not fit["is_doubtful"]
+            # Any function looks harmless among a few others, and in a sample of its neighbours' runs.
+            can_be_low = score < MIN_SCORE and n_partners >= MODEL.found_pairs and fit["doubt"] != ClassReason.SAMPLED
+            side = replace(side, is_high=is_high, is_low=can_be_low and probability <= MODEL.low_side)
+            is_measured = side.is_known and fit[f"{factor}_is_measured"]
+            sides[name] = side if is_measured else replace(side, probability=probability)
+        else:
+            sides[name] = side
     return sides
 
 
@@ -249,20 +220,30 @@ def _find_main_resource(found: pd.DataFrame) -> str:
     return ""
 
 
-def _combine_sides(caused: _Side, suffered: _Side) -> _Profile:
+def _combine_sides(caused: _Side, suffered: _Side, fit: Mapping[str, Any]) -> _Profile:
+    sides = caused, suffered
     profile: _Profile = {
         "interference_class": InterferenceClass.UNKNOWN,
         "slowdown_caused": caused.score,
         "slowdown_suffered": suffered.score,
         "caused_through": caused.resource,
         "suffered_through": suffered.resource,
+        "class_source": None,
         "class_reason": _choose_reason(caused, suffered),
+        "noisy_probability": caused.probability,
+        "sensitive_probability": suffered.probability,
     }
-    is_neutral = caused.is_low and suffered.is_low
-    if is_neutral or caused.is_high or suffered.is_high:
-        profile["interference_class"] = CLASS_BY_SIDES[caused.is_high, suffered.is_high]
-        profile["class_source"] = ClassSource.MEASURED
-    return profile
+    if not (caused.is_low and suffered.is_low) and not caused.is_high and not suffered.is_high:
+        return profile
+    noisy, sensitive = (side.is_high or (side.probability or 0.0) >= THRESHOLDS.likely for side in sides)
+    deciding = [side for side, is_high in zip(sides, (noisy, sensitive), strict=True) if is_high] or sides
+    profile["interference_class"] = CLASS_BY_SIDES[noisy, sensitive]
+    if all(side.is_measured for side in deciding):
+        runs = f" in {count_noun(fit['runs'], 'run')}" if fit.get("runs") else ""
+        return profile | {"class_source": ClassSource.MEASURED, "class_basis": f"measured{runs}"}
+    if noisy and sensitive:
+        profile["class_reason"] = ""
+    return profile | {"class_source": ClassSource.PREDICTED, "class_basis": f"predicted from {fit['basis']}"}
 
 
 def _choose_reason(caused: _Side, suffered: _Side) -> str:
@@ -277,34 +258,38 @@ def _choose_reason(caused: _Side, suffered: _Side) -> str:
     return ""
 
 
-def _complete_profile(name: str, caused: _Side, suffered: _Side, predictions: Sequence[SidePredictions]) -> _Profile:
-    """Return a function's profile, with the classifier's decision on each side that was not measured."""
-    measured = _combine_sides(caused, suffered)
-    noisy, sensitive = (side.probability.get(name) for side in predictions)
-    probabilities = {"noisy_probability": noisy, "sensitive_probability": sensitive}
-    completed = _combine_sides(_complete_side(caused, noisy), _complete_side(suffered, sensitive))
-    if completed["interference_class"] != measured["interference_class"]:
-        return completed | probabilities | {"class_source": ClassSource.PREDICTED}
-    if caused.score is None and suffered.score is None:
-        reasons = [side.abstentions[name] for side in predictions if name in side.abstentions]
-        measured["class_reason"] = reasons[0] if reasons else ClassReason.IN_DOUBT
-    return measured | probabilities
-
-
-def _complete_side(side: _Side, probability: float | None) -> _Side:
-    if probability is None:
-        return side
-    may_be_high = side.has_harmful_pair or (side.score or 0.0) >= _MARGIN * MIN_SCORE
-    is_low = probability <= MAX_DOUBT and not may_be_high
-    return replace(side, is_high=probability >= MIN_CONFIDENCE, is_low=is_low)
-
-
-def _fill_sides(imported: str, sides: Sequence[_Side]) -> InterferenceClass | None:
-    """Return the class that an imported one gives the unmeasured sides, or None if it is of no use.
+def _fill_sides(imported: str, sides: Sequence[_Side], profile: _Profile) -> _Profile:
+    """Return the changes to a profile if an imported class decides its unmeasured sides.
 
     An import that a measurement contradicts can only make the other side high, and never clears it.
     """
     [claims] = [key for key, name in CLASS_BY_SIDES.items() if name == imported]
-    noisy, sensitive = (side.is_high if side.is_known else claim for side, claim in zip(sides, claims, strict=True))
-    adds_harm = any(claim and not side.is_known for side, claim in zip(sides, claims, strict=True))
-    return CLASS_BY_SIDES[noisy, sensitive] if adds_harm or (noisy, sensitive) == claims else None
+    noisy, sensitive = (
+        side.is_high if side.is_measured else claim for side, claim in zip(sides, claims, strict=True)
+    )
+    adds_harm = any(claim and not side.is_measured for side, claim in zip(sides, claims, strict=True))
+    name = CLASS_BY_SIDES[noisy, sensitive]
+    is_confirmed = profile["class_source"] == ClassSource.MEASURED and profile["interference_class"] == name
+    if is_confirmed or not (adds_harm or (noisy, sensitive) == claims):
+        return {}
+    measured = [side if side.is_measured else _Side() for side in sides]
+    is_partial = any(side.is_known for side in measured)
+    return {
+        "interference_class": name,
+        "class_source": ClassSource.IMPORTED,
+        "class_basis": f"imported from a file, and {'measured only in part' if is_partial else 'not measured yet'}",
+        "class_reason": _choose_reason(*measured) if is_partial else "",  # It names the side that was not measured.
+        "noisy_probability": None,
+        "sensitive_probability": None,
+    }
+
+
+def _track_version(fit: Mapping[str, Any], previous: Mapping[str, Any]) -> _Profile:
+    """Return a function's version, and the class that its previous version had last."""
+    version = fit.get("last_version") or None
+    is_new = version and previous.get("version") and previous["version"] != version
+    earlier_class = previous["interference_class"] if is_new else previous.get("earlier_class")
+    return {
+        "version": version,
+        "earlier_class": None if earlier_class == InterferenceClass.UNKNOWN else earlier_class,
+    }

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 from filelock import FileLock
 
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.registry import slices
 from pipeline.errors import BadInput
 

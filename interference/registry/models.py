@@ -16,9 +16,9 @@ from duckdb import DuckDBPyConnection
 from featurestore.microseconds import from_micros
 from featurestore.schemas import DETAIL_TABLES
 from featurestore.snapshot import TABLES
-from featurestore.store import loss_queries
-from featurestore.store.database import execute_counting
-from featurestore.store.queries import query_arrow
+from featurestore.store.engine.database import execute_counting
+from featurestore.store.tables import loss_queries
+from featurestore.store.tables.queries import query_arrow
 from pipeline.errors import BadInput
 
 #: Key of the window estimator's entries in a model's metrics.

@@ -9,9 +9,10 @@ import hashlib
 import io
 import os
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import astuple, dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -23,8 +24,8 @@ from duckdb import DuckDBPyConnection
 from filelock import FileLock
 
 from featurestore.microseconds import from_micros
-from featurestore.store import damaged_files
-from featurestore.store.database import Store
+from featurestore.store.engine import damaged_files
+from featurestore.store.engine.database import Store
 from pipeline.errors import BadInput, CorruptFileError
 from pipeline.file_io import atomic_write
 from pipeline.records import Period
@@ -135,6 +136,47 @@ def load_slice[Summary](store: Store, part: Slice, kind: type[Summary]) -> Summa
             damaged_files.keep(path, problem)
         delete_slices(store, [part])
         raise DamagedSlice(problem) from error
+
+
+def rename_functions(store: Store, cluster: str, renames: Mapping[str, str]) -> None:
+    """Replace names in a cluster's slices of activations, which outlive their runs. Requires `write_lock`.
+
+    Two functions of one slice cannot be merged. So a slice that has the new name stays as it is, and among several
+    functions with one new name, the last in `renames` gets it.
+    """
+    for part in store.read(partial(list_slices, cluster=cluster)):
+        path = _path(store, part.fingerprint)
+        with suppress(DamagedSlice):  # `load_slice` reports it.
+            summary = msgspec.msgpack.decode(_read_verified(path), ext_hook=_decode)
+            names: dict[str, str] = {}
+            _map_texts(summary, partial(_look_up, names))
+            formers = {new: former for former, new in renames.items() if former in names and new not in names}
+            if changes := {former: new for new, former in formers.items()}:
+                write_summary(path, _map_texts(summary, partial(_look_up, changes)), sync=True)
+
+
+def _look_up(changes: dict[str, str], text: str) -> str:
+    """Return a text's replacement. A text without one is added, as its own."""
+    return changes.setdefault(text, text)
+
+
+def _map_texts(value: Any, change: Callable[[str], str]) -> Any:
+    """Apply a function to each text in a decoded summary, including keys and the columns of tables."""
+    if isinstance(value, str):
+        return change(value)
+    if isinstance(value, dict):
+        return {_map_texts(key, change): _map_texts(item, change) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return tuple(_map_texts(item, change) for item in value)
+    if isinstance(value, pd.DataFrame):
+        return _map_texts(pa.Table.from_pandas(value), change).to_pandas()
+    if isinstance(value, pa.Table):
+        for position, column in enumerate(value.schema):
+            kind = column.type.value_type if pa.types.is_dictionary(column.type) else column.type
+            if kind in (pa.string(), pa.large_string()):
+                texts = pa.array([_map_texts(text, change) for text in value[position].to_pylist()], column.type)
+                value = value.set_column(position, column, texts)
+    return value
 
 
 def is_intact(store: Store, part: Slice) -> bool:

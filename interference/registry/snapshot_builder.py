@@ -12,18 +12,24 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
-from featurestore.factor_columns import DIMENSIONS
+from featurestore.factor_columns import DIMENSIONS, LOG_SDS
 from featurestore.records.interference_classes import ClassReason, InterferenceClass
+from featurestore.records.subject_tables import MERGED_TABLES, merge_subjects
+from featurestore.records.subjects import Subjects
 from featurestore.schemas import FACTORS
 from featurestore.snapshot import TABLES, Snapshot
-from featurestore.store import damaged_files, incident_queries, loss_queries, queries, regions
-from featurestore.store.cpu_usage import read_cpu_usage
-from featurestore.store.database import Store
-from featurestore.store.workload_peaks import read_peaks
+from featurestore.store.engine import damaged_files
+from featurestore.store.engine.database import Store
+from featurestore.store.reads.cpu_usage import read_cpu_usage
+from featurestore.store.reads.workload_peaks import read_peaks
+from featurestore.store.tables import incident_queries, loss_queries, queries, regions
+from featurestore.store.tables.traced_pods import load_subjects
 from interference.registry.models import PUBLISHED_TABLES
 from interference.registry.snapshot_file import OutdatedSnapshot, is_damaged, load_snapshot, write_snapshot
+from interference.registry.unseen_functions import add_unseen_functions
 from pipeline.errors import BadInput
 from pipeline.function_names import name_unidentified
 from pipeline.workload_names import REGION_PREFIX
@@ -59,7 +65,7 @@ WITH functions AS (
     SELECT model, cluster, function AS workload, dominant, cpu, memory, network, disk, cpu_cores, memory_bytes,
         network_bytes_per_s, disk_bytes_per_s, 'activations' AS signal, coalesce(fits.reason = '', false) AS assessed,
         coalesce(fits.reason, 'too_little_history') AS reason, activations AS requests,
-        {", ".join((*FACTORS, *DIMENSIONS))}
+        {", ".join((*FACTORS, *DIMENSIONS, *LOG_SDS))}
     FROM function_profiles AS f LEFT JOIN fits USING (model, cluster, function)
     WHERE node_type = '' AND NOT starts_with(function, '{REGION_PREFIX}') AND (activations > 0 OR NOT EXISTS (
         FROM workload_profiles AS w WHERE w.model = f.model AND w.cluster = f.cluster AND w.workload = f.function
@@ -70,7 +76,8 @@ WITH functions AS (
 )
 SELECT s.* REPLACE (coalesce(assessed, false) AS assessed), coalesce(w.latency_source, '') AS latency_source,
     coalesce(interference_class, '{InterferenceClass.UNKNOWN}') AS interference_class,
-    noisy_probability, sensitive_probability,
+    noisy_probability, sensitive_probability, coalesce(class_basis, class_source, '') AS class_basis,
+    coalesce(p.version, '') AS version, coalesce(nullif(earlier_class, interference_class), '') AS earlier_class,
     slowdown_caused, slowdown_suffered, coalesce(caused_through, '') AS caused_through,
     coalesce(suffered_through, '') AS suffered_through, coalesce(class_source, '') AS class_source,
     if(p.interference_class IS NULL, '{ClassReason.NO_PAIRS}', coalesce(class_reason, '')) AS class_reason
@@ -111,36 +118,6 @@ SELECT cluster, function, coalesce(own.namespace, usual.namespace) AS namespace,
 FROM invoked FULL JOIN own USING (cluster, function) LEFT JOIN usual USING (cluster)
 ANTI JOIN traced USING (cluster, function)
 UNION ALL BY NAME FROM traced ORDER BY cluster, function
-"""
-
-_TRACED_FUNCTIONS = """
-SELECT DISTINCT cluster, function, workload FROM traced_pods
-WHERE workload IS DISTINCT FROM function AND (namespace <> '' OR workload IS NOT NULL) ORDER BY ALL
-"""
-
-# Among the pairs of two workloads' functions, the one with the strongest verdict and the largest harm stands for all.
-_TRACED_PAIRS = f"""
-WITH owners AS (
-    SELECT cluster, function, coalesce(workload, function) AS workload FROM ({_TRACED_FUNCTIONS})
-), active AS NOT MATERIALIZED (
-    FROM pairs SEMI JOIN (FROM models WHERE active) AS m USING (cluster, model)
-    WHERE cluster IN (SELECT cluster FROM owners)
-), strongest AS (
-    SELECT p.* REPLACE (coalesce(v.workload, p.victim) AS victim, coalesce(a.workload, p.aggressor) AS aggressor)
-    FROM active AS p LEFT JOIN owners AS v ON v.cluster = p.cluster AND v.function = p.victim
-    LEFT JOIN owners AS a ON a.cluster = p.cluster AND a.function = p.aggressor
-    WHERE signal IS NULL AND coalesce(v.workload, a.workload) IS NOT NULL
-        AND NOT starts_with(p.aggressor, '{REGION_PREFIX}')
-    QUALIFY 1 = row_number() OVER (
-        PARTITION BY p.cluster, coalesce(v.workload, p.victim), coalesce(a.workload, p.aggressor)
-        ORDER BY list_position(['found', 'suspected', 'unknown', 'cleared'], verdict),
-            slowdown * effective_overlaps DESC NULLS LAST, p.victim, p.aggressor
-    )
-)
-SELECT * FROM strongest AS s WHERE NOT EXISTS (
-    FROM active AS w WHERE w.signal IS NOT NULL AND w.cluster = s.cluster AND w.victim = s.victim
-        AND w.aggressor = s.aggressor AND (w.verdict = 'found' OR s.verdict <> 'found')
-) ORDER BY cluster, victim, aggressor
 """
 
 _WORKFLOWS = "SELECT cluster, namespace, workflow, document FROM workflows ORDER BY cluster, namespace, workflow"
@@ -216,8 +193,6 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
         **read_cpu_usage(con, at),
         "selectors": queries.query_arrow(con, _SELECTORS),
         "function_origins": queries.query_arrow(con, _FUNCTION_ORIGINS),
-        "traced_functions": queries.query_arrow(con, _TRACED_FUNCTIONS),
-        "traced_pairs": queries.query_arrow(con, _TRACED_PAIRS),
         "workflows": queries.query_arrow(con, _WORKFLOWS),
         "workload_summaries": queries.query_arrow(con, _WORKLOAD_SUMMARIES),
         "hourly_loss": queries.query_arrow(con, loss_queries.PUBLISHED),
@@ -229,6 +204,9 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
         "health": queries.read_source_health(con),
         **{name: _read_model_table(con, name, store_table) for name, store_table in PUBLISHED_TABLES.items()},
     }
+    clusters = tuple(cluster for (cluster,) in con.execute(_CLUSTERS).fetchall())
+    raw_tables |= add_unseen_functions(con, raw_tables)
+    raw_tables |= _merge_clusters(raw_tables, {cluster: load_subjects(con, cluster) for cluster in clusters})
     tables = {name: raw_tables[name].select(schema.names).cast(schema) for name, schema in TABLES.items()}
     for name in ("nodes", "placements", "peaks"):
         # An outer join leaves arbitrary bytes under its nulls, which would change the version. A copy has zeros.
@@ -237,7 +215,7 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
     return Snapshot(
         version=f"{at.astimezone(UTC):%Y%m%dT%H%M%SZ}-{_content_digest(tables)}",
         created=at,
-        clusters=tuple(cluster for (cluster,) in con.execute(_CLUSTERS).fetchall()),
+        clusters=clusters,
         models={cluster: model for cluster, model, _ in models},
         attribution={cluster: json.loads(metrics).get("attribution", {}) for cluster, _, metrics in models},
         tables=tables,
@@ -246,6 +224,24 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
             cluster: _training_metrics(parsed) for cluster, _, metrics in models if (parsed := json.loads(metrics))
         },
     )
+
+
+def _merge_clusters(tables: Mapping[str, pa.Table], by_cluster: Mapping[str, Subjects]) -> dict[str, pa.Table]:
+    """Apply `merge_subjects` to each cluster, and list the subjects."""
+    rows = [{"cluster": name, **row._asdict()} for name, each in by_cluster.items() for row in each.memberships]
+    merged = {
+        "subjects": pa.Table.from_pylist(rows, TABLES["subjects"]),
+        "operations": tables["workload_summaries"][:0],
+        "operation_pairs": tables["pairs"][:0],
+    }
+    for cluster, subjects in by_cluster.items():
+        if subjects.sole or subjects.operations:
+            is_own = pc.field("cluster") == cluster
+            own = {name: tables[name].filter(is_own) for name in MERGED_TABLES}
+            for name, table in merge_subjects(own, subjects).items():
+                others = (merged[name] if name in merged else tables[name]).filter(~is_own)
+                merged[name] = pa.concat_tables([others, table]).sort_by("cluster").combine_chunks()
+    return merged
 
 
 def _read_model_table(con: DuckDBPyConnection, name: str, store_table: str) -> pa.Table:

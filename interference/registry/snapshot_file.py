@@ -23,7 +23,7 @@ import msgspec
 import pyarrow as pa
 import structlog
 
-from featurestore.snapshot import TABLES, Snapshot
+from featurestore.snapshot import SUBJECT_TABLES, TABLES, Snapshot
 from pipeline.errors import JSON_ERRORS, BadInput, CorruptFileError
 from pipeline.file_io import atomic_write
 
@@ -140,7 +140,7 @@ def load_snapshot(path: Path, directory: Path | None = None) -> Snapshot:
     except (OverflowError, IndexError, pa.ArrowException) as error:
         raise BadInput(f"{path}: cannot be read as a snapshot: {str(error).splitlines()[0]}") from error
     for name, schema in TABLES.items():
-        if name.startswith("traced_"):  # The versions without these tables read no traces.
+        if name in SUBJECT_TABLES and not tables.get("traced_functions"):  # Older files need them only for traces.
             tables.setdefault(name, schema.empty_table())
         if name in tables:
             tables[name] = _add_new_figures(tables[name], schema)

@@ -18,7 +18,7 @@ class TrainingConfig:
         snapshot_path: Where the snapshot is published.
         code_version: Product version, which is recorded with each model.
         period: Length of the history that profiles, latencies and the fit on windows cover.
-        max_activations: Number of activations in one slice.
+        max_activations: The most activations that one fit holds.
         clock_skew: Tolerated difference between the clocks of different machines.
         usage_step: Interval that one usage sample covers.
         min_overlaps: How often (as an effective sample size) two functions must have run together on a node.

@@ -16,14 +16,16 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.microseconds import HOUR_US, MICROSECOND, from_micros, to_micros
 from featurestore.numeric.linalg import single_threaded_blas
-from featurestore.store import queries, training_data
-from featurestore.store.activation_staging import split_resource_usage, write_resource_usage
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import cpu_context, sampling, training_data
+from featurestore.store.tables import queries
+from featurestore.store.writes.activation_staging import split_resource_usage, write_resource_usage
 from interference.functions.diagnostic_tables import FIT_TABLES
 from interference.registry import models, slices
 from interference.registry.checkpoints import Checkpoints
 from interference.registry.models import Model
 from interference.registry.slices import Slice, compute_fingerprint
+from interference.training import slice_parts
 from interference.training.config import TrainingConfig
 from interference.training.engines import resumable_fits
 from interference.training.engines.base import Engine, Progress, SliceFit, SliceSummary, TrainingResult
@@ -36,6 +38,7 @@ from interference.training.engines.slice_pooling import (
     count_statuses,
     keep_description,
     keep_evidence,
+    pool_parts,
     pool_slices,
 )
 from interference.training.slicing import SlicePlan, freeze_slice, plan_slices
@@ -43,6 +46,8 @@ from pipeline.records import Period
 
 #: Beyond this number, the oldest slices are merged, which bounds the disk space.
 MAX_SLICES = 32
+#: Late activations are common in the newest slices, so the fits of their parts are kept.
+_SLICES_WITH_PARTS = 3
 #: New activations wait at most this long for the fit of their slice.
 _MAX_POSTPONEMENT = timedelta(hours=1)
 #: The fits get this share of the time that is left until the deadline. The rest is for pooling and publishing.
@@ -102,7 +107,7 @@ def train_functions(
             store, cluster, now, config, full=full and not damage, may_postpone=may_postpone, unfinished=unfinished
         )
         notes = _describe_late_data(store, plan.final, previous) if previous else []
-        n_saved = _fit_slices(checkpoints, plan, engine, progress, stop_at)
+        n_saved = _fit_slices(checkpoints, plan, config.max_activations, engine, progress, stop_at)
         n_fitted += n_saved
         is_behind = n_saved < len(plan.to_fit)
         if is_behind and previous is not None and not (n_fitted and has_same_settings):
@@ -167,6 +172,7 @@ def _is_recent(model: Model | None, now: datetime, newest: datetime | None) -> b
 def _fit_slices(
     checkpoints: Checkpoints,
     plan: SlicePlan,
+    max_rows: int,
     engine: Engine,
     progress: Progress,
     stop_at: float | None,
@@ -178,18 +184,51 @@ def _fit_slices(
         if stop_at is not None and monotonic() > stop_at and done < total:
             raise _OutOfTime
 
+    def load_part(whole: Slice, part: slice_parts.Part) -> SliceSummary | None:
+        return checkpoints.load(slice_parts.name_checkpoint(whole, part), SliceSummary)
+
     store = checkpoints.store
     cluster = checkpoints.cluster
-    checkpoints.delete(resumable_fits.PREFIX, keep=[resumable_fits.PREFIX + part.fingerprint for part in plan.to_fit])
-    fits = engine.fit_slices(store, cluster, plan.to_fit, plan.options, report)
+    parts_of = {
+        whole: slice_parts.plan_parts(store, cluster, whole, max_rows, plan.options)
+        for whole in plan.to_fit
+        if whole.rows > max_rows
+    }
+    pending: list[Slice] = []
+    for whole in plan.to_fit:
+        if whole in parts_of:
+            pending += [part for part in parts_of[whole] if not load_part(whole, part)]
+        else:
+            pending.append(whole)
+    checkpoints.delete(resumable_fits.PREFIX, keep=[resumable_fits.PREFIX + part.fingerprint for part in pending])
+    fits = engine.fit_slices(store, cluster, pending, plan.options, report)
+
+    def fit_part(whole: Slice, part: slice_parts.Part) -> SliceSummary:
+        if part not in pending:
+            if summary := load_part(whole, part):
+                return summary
+            raise _OutOfTime  # A concurrent training has deleted it. The next one fits it again.
+        summary = _save_usage(store, cluster, part, next(fits))
+        summary = replace(summary, counts={**summary.counts, "left_out": max(0, part.rows - max_rows)})
+        checkpoints.save(slice_parts.name_checkpoint(whole, part), summary)
+        checkpoints.delete(resumable_fits.PREFIX + part.fingerprint)
+        return summary
+
     n_saved = 0
     with suppress(_OutOfTime):
-        for part in plan.to_fit:
-            checkpoints.save(_UNFINISHED, freeze_slice(part, plan))
-            _save_fit(store, cluster, part, next(fits))
+        for whole in plan.to_fit:
+            if whole in parts_of:
+                summary = pool_parts(map(partial(fit_part, whole), parts_of[whole]), plan.options.estimation)
+                slice_parts.delete_outdated_fits(checkpoints, whole, parts_of[whole])
+            else:
+                checkpoints.save(_UNFINISHED, freeze_slice(whole, plan))
+                summary = _save_usage(store, cluster, whole, next(fits))
+            with slices.write_lock(store):
+                slices.save_slice(store, cluster, whole, summary)
             n_saved += 1
-            checkpoints.delete(resumable_fits.PREFIX + part.fingerprint)
+            checkpoints.delete(resumable_fits.PREFIX + whole.fingerprint)
         checkpoints.delete(_UNFINISHED)
+        slice_parts.delete_checkpoints(checkpoints, keep=plan.wanted[-_SLICES_WITH_PARTS:])
         next(fits, None)  # The engine reports its last progress, and ends its workers.
     return n_saved
 
@@ -207,9 +246,11 @@ def _refresh_concurrency(store: Store, cluster: str, result: TrainingResult, pla
 def read_declarations(con: DuckDBPyConnection, cluster: str, period: Period) -> Declarations:
     """Read the inputs of a model that belong to no slice."""
     return Declarations(
-        declared=queries.read_declared_profiles(con, cluster),
+        declared=training_data.read_imported_profiles(con, cluster),
         workflows=queries.read_workflows(con, cluster),
         nodes=queries.read_nodes(con, cluster, period.since),
+        requests=cpu_context.read_cpu_requests(con, cluster, period),
+        loads=cpu_context.read_node_loads(con, cluster, period),
     )
 
 
@@ -234,23 +275,27 @@ def _describe_late_data(store: Store, final: Sequence[Slice], previous: Model) -
     ]
 
 
-def _save_fit(store: Store, cluster: str, part: Slice, fit: SliceFit) -> None:
-    """Store the resource usage of a slice's activations in short transactions, and then the slice."""
+def _save_usage(store: Store, cluster: str, part: Slice, fit: SliceFit) -> SliceSummary:
+    """Store the resource usage of a fit's activations in short transactions, and return its summary."""
     summary, resource_usage = fit
+    span = Period(from_micros(part.since), from_micros(part.until))
+    sampled = dict.fromkeys(store.read(lambda con: sampling.read_samples(con, cluster, span)), 1.0)
+    summary = replace(summary, evidence=replace(summary.evidence, sampled=sampled))
     with store.session(threads=1) as session:  # more threads would mostly wait for each other
-        parts = split_resource_usage(resource_usage)
-        session.write_each(partial(write_resource_usage, cluster=cluster, rows=rows) for rows in parts)
-    with slices.write_lock(store):
-        slices.save_slice(store, cluster, part, summary)
+        chunks = split_resource_usage(resource_usage)
+        session.write_each(partial(write_resource_usage, cluster=cluster, rows=rows) for rows in chunks)
+    return summary
 
 
 def _merge_oldest(store: Store, cluster: str, plan: SlicePlan, config: TrainingConfig) -> list[Slice]:
-    """Merge the oldest slices that are final or too many, except the newest, and return the stored slices.
+    """Merge the oldest slices that are too many, or final and before the training period. Return all slices.
 
     Pooling runs from the oldest slice to the newest, so this does not change the evidence.
     """
     stored = store.read(partial(slices.list_slices, cluster=cluster))
-    n_final = next((index for index, part in enumerate(stored) if part not in plan.final), len(stored) - 1)
+    period_start = stored[-1].until - config.period // MICROSECOND if stored else 0
+    is_old = [part in plan.final and (part.merged or part.until <= period_start) for part in stored[:-1]]
+    n_final = [*is_old, False].index(False)
     oldest = stored[: max(n_final, len(stored) - MAX_SLICES + 1)]
     if len(oldest) < 2:
         return stored

@@ -101,10 +101,12 @@ def build_report(
     problems.append(": ".join(filter(None, describe_usable_share(metrics["attribution"], _REPORTED_BELOW))))
     problems += _describe_window_problems(windows, metrics["pairs"])
     problems += describe_sampling(metrics.get("sampling", {}))
-    if unused := metrics.get("unused_classes"):
+    if left_out := metrics.get("left_out"):
         problems.append(
-            f"an imported class applies once its function has run: {len(unused):,} have not, such as {unused[0]}"
+            f"{left_out:,} activations were left out, because more than learn.activations started in one second"
         )
+    if unused := metrics.get("unused_classes"):
+        problems.append(f"imported classes whose function has not run yet: {len(unused):,}, such as {unused[0]}")
     return TrainingReport(
         cluster=model.cluster,
         model=model.model,
@@ -200,5 +202,5 @@ def _describe_classifier(metrics: Mapping[str, Any]) -> str:
     if accuracy := describe_classifier(metrics.get("classifier", {})):
         return accuracy
     if metrics.get("training_rows"):
-        return "Classifier: too few functions of each class have been measured, so it predicts no class yet."
+        return "Classifier: too few functions of each class have been measured to test its accuracy."
     return ""

@@ -7,22 +7,27 @@ A stored slice is final if retention has deleted some of its activations, or if 
 fitted again, and activations that arrive for its period are not used.
 
 A slice is *open* while newer activations would still change its fit. Its fit may be postponed until it has grown.
+
+A slice is *busy* if it reads more than ``learn.activations`` activations. See `slice_parts`.
 """
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass, replace
 from datetime import datetime
 from functools import partial
 
 import numpy as np
+from duckdb import DuckDBPyConnection
 
-from featurestore.microseconds import DAY_US, HOUR_US, to_micros
-from featurestore.store import training_data
-from featurestore.store.database import Store
-from featurestore.store.training_data import BUCKET_US, Histogram
+from featurestore.microseconds import DAY_US, HOUR_US, from_micros, to_micros
+from featurestore.store.engine.database import Store
+from featurestore.store.engine.time_ranges import ALL_TIME
+from featurestore.store.reads import training_data
+from featurestore.store.reads.training_data import BUCKET_US, Histogram
 from interference.registry.slices import Slice, compute_fingerprint, digest_code, list_slices, read_range
 from interference.training.config import TrainingConfig
 from interference.training.engines.base import TrainingOptions
+from pipeline.records import Period
 
 #: A slice ends after this time. Longer slices serve rare functions better, but reveal a change later.
 _LENGTH = 3 * DAY_US
@@ -41,7 +46,8 @@ class SlicePlan:
     """The difference between a cluster's stored slices and those that its history calls for.
 
     Attributes:
-        to_fit: The slices that are not stored in their current form.
+        wanted: The slices that the history calls for, except the final ones.
+        to_fit: Those that are not stored in their current form.
         obsolete: The stored slices that they replace.
         final: The stored slices that cannot be fitted again.
         options: The options of the fits.
@@ -49,6 +55,7 @@ class SlicePlan:
         newest_bucket: Start of the last bucket of the histogram before now. Slices that read beyond it are open.
     """
 
+    wanted: list[Slice]
     to_fit: list[Slice]
     obsolete: list[Slice]
     final: list[Slice]
@@ -80,26 +87,31 @@ def plan_slices(
             changed, it is fitted only up to there, because a fit that starts again with every new activation
             might never end.
     """
-    stored, histogram = store.read(
-        lambda con: (list_slices(con, cluster), training_data.read_histogram(con, cluster))
-    )
+    stored, histogram = store.read(partial(_read_history, cluster=cluster))
+    max_rows = config.max_activations
     final = [part for part in stored if part.merged or histogram.count(part.read_since, part.read_until) < part.rows]
-    cuts = list(cut_slices(histogram, final, to_micros(now), config.max_activations))
+    cuts = list(cut_slices(histogram, final, to_micros(now), max_rows))
     newest_bucket = int(histogram.start.max(where=histogram.start < to_micros(now), initial=0))
     options = config.engine_options()
-    if len(cuts) + len(final) > 1:
+    if len(cuts) + len(final) > 1 or any(part.rows > max_rows for part in cuts):
         options = replace(options, estimation=options.estimation.for_pooling())
 
     def add_fingerprint(part: Slice) -> Slice:
-        digest = store.read(partial(training_data.digest_period, cluster=cluster, span=read_range(part)))
-        return replace(part, fingerprint=compute_fingerprint((cluster, part, digest, digest_code(), options)))
+        is_busy = part.rows > max_rows
+        span = read_range(part)
+        digest = store.read(partial(training_data.digest_period, cluster=cluster, span=span, is_busy=is_busy))
+        inputs = (cluster, part, digest, digest_code(), options, max_rows if is_busy else None)
+        return replace(part, fingerprint=compute_fingerprint(inputs))
+
+    # While a fit is postponed, the concurrency is measured from the last two hours.
+    may_postpone &= histogram.count(newest_bucket - 2 * HOUR_US, newest_bucket + 3 * BUCKET_US) <= max_rows
 
     stored_by_start = {part.since: part for part in stored}
     wanted = []
     postponed = 0
     for part in map(add_fingerprint, cuts):
         old = stored_by_start.get(part.since)
-        if part.read_until <= newest_bucket or part == old:
+        if part.read_until <= newest_bucket or part == old or part.rows > max_rows:
             wanted.append(part)
         elif may_postpone and old and old.rows < part.rows < _REFIT_GROWTH * old.rows:
             wanted.append(old)
@@ -110,6 +122,7 @@ def plan_slices(
         else:
             wanted.append(part)
     return SlicePlan(
+        wanted=wanted,
         to_fit=[part for part in wanted if full or part not in stored],
         obsolete=[part for part in stored if part not in wanted and part not in final],
         final=final,
@@ -117,6 +130,18 @@ def plan_slices(
         postponed=postponed,
         newest_bucket=newest_bucket,
     )
+
+
+def _read_history(con: DuckDBPyConnection, cluster: str) -> tuple[list[Slice], Histogram]:
+    """Return the stored slices and the histogram. It omits the merged period, except where other slices read it."""
+    stored = list_slices(con, cluster)
+    if len(stored) < 2 or not stored[0].merged:
+        return stored, training_data.read_histogram(con, cluster)
+    since = stored[0].since + DAY_US
+    until = max(since, min(stored[0].until - HOUR_US, *(part.read_since for part in stored[1:])))
+    spans = Period(ALL_TIME.since, from_micros(since)), Period(from_micros(until), ALL_TIME.until)
+    histograms = [astuple(training_data.read_histogram(con, cluster, span)) for span in spans]
+    return stored, Histogram(*map(np.concatenate, zip(*histograms, strict=True)))
 
 
 def freeze_slice(part: Slice, plan: SlicePlan) -> Slice:
@@ -133,7 +158,7 @@ def _can_resume(unfinished: Slice, part: Slice) -> bool:
 def cut_slices(histogram: Histogram, final: Sequence[Slice], now: int, max_rows: int) -> Iterator[Slice]:
     """Cut the history before `now` at full hours, leaving out the `final` slices.
 
-    A slice has at most `max_rows` activations, unless it consists of a single hour.
+    A slice ends before it would read more than `max_rows` activations, but has at least one hour.
     """
     hours, index = np.unique(histogram.start // HOUR_US * HOUR_US, return_inverse=True)
     counts = np.bincount(index, histogram.rows, len(hours))
@@ -141,24 +166,34 @@ def cut_slices(histogram: Histogram, final: Sequence[Slice], now: int, max_rows:
     for hour, count in zip(hours.tolist(), counts.tolist(), strict=True):
         if hour >= now or any(part.since <= hour < part.until for part in final):
             continue
-        is_full = n_rows + count > max_rows or hour - since >= (_LENGTH if n_rows >= _MIN_ROWS else _MAX_LENGTH)
-        if n_rows and (is_full or any(since < part.since < hour for part in final)):
-            yield _add_context(histogram, since, until)
+        is_long = hour - since >= (_LENGTH if n_rows >= _MIN_ROWS else _MAX_LENGTH)
+        meets_final = any(since < part.since < hour for part in final)
+        if n_rows and (is_long or meets_final or _is_full(histogram, since, until, hour + HOUR_US, max_rows)):
+            yield _add_context(histogram, since, until, max_rows)
             n_rows = 0
         since = since if n_rows else hour
         until = hour + HOUR_US
         n_rows += int(count)
     if n_rows:
-        yield _add_context(histogram, since, until)
+        yield _add_context(histogram, since, until, max_rows)
 
 
-def _add_context(histogram: Histogram, since: int, until: int) -> Slice:
+def _is_full(histogram: Histogram, since: int, until: int, later: int, max_rows: int) -> bool:
+    """Return whether a slice must not grow to a later end. If long runs make it busy, only its hours count."""
+    if histogram.count(since - HOUR_US, later + 3 * BUCKET_US) > max_rows:
+        return True
+    before, after = (_add_context(histogram, since, end, max_rows).rows for end in (until, later))
+    return before <= max_rows < after
+
+
+def _add_context(histogram: Histogram, since: int, until: int, max_rows: int) -> Slice:
     """Return a slice with the range that its fit reads, which includes the co-runners of its activations."""
     earliest, first, stop = np.searchsorted(histogram.start, [since - _LENGTH, since, until])
     rows_from = np.cumsum(histogram.rows[earliest:stop][::-1])[::-1] - histogram.rows[earliest:stop]
     last_end = np.minimum(histogram.last_end[earliest:stop], histogram.start[earliest:stop] + DAY_US)
-    is_needed = (rows_from < _MIN_READ_ROWS) | (last_end > since)
-    read_since = min(since - HOUR_US, int(histogram.start[earliest:stop][is_needed].min()))
     # Two more buckets give the last activations their usage samples.
     read_until = (max(until, int(last_end[first - earliest :].max())) // BUCKET_US + 3) * BUCKET_US
+    fits = rows_from + histogram.rows[earliest:stop] + histogram.count(until, read_until) <= max_rows
+    is_needed = ((rows_from < _MIN_READ_ROWS) & fits) | (last_end > since)
+    read_since = int(histogram.start[earliest:stop][is_needed].min(initial=since - HOUR_US))
     return Slice(since, until, read_since, read_until, histogram.count(read_since, read_until))

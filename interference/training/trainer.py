@@ -11,12 +11,14 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from time import monotonic
 
+import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.microseconds import from_micros
 from featurestore.snapshot import OUT_OF_TIME, Snapshot
-from featurestore.store import profile_history, queries, sampling, training_data
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import sampling, training_data
+from featurestore.store.tables import profile_history, queries
 from interference.profiles.interference_profiles import build_interference_profiles
 from interference.registry import models
 from interference.registry.checkpoints import Checkpoints
@@ -111,7 +113,10 @@ class Trainer:
         if result.changed:
             imported = self.store.read(lambda con: training_data.read_imported_classes(con, self.cluster))
             samples = self.store.read(lambda con: sampling.read_samples(con, self.cluster, periods[-1]))
-            result = _add_interference_profiles(result, imported, samples)
+            earlier = previous and self.store.read(
+                lambda con: models.read_table(con, previous, "interference_profiles")
+            )
+            result = _add_interference_profiles(result, imported, samples, earlier)
         finished = self.now()
         duration = timedelta(seconds=monotonic() - started_s)
 
@@ -132,7 +137,7 @@ class Trainer:
         checkpoints = Checkpoints(self.store, self.cluster)
         is_assessed = is_postponed and checkpoints.load(_ASSESSED, str) == current_model.model
         if not is_assessed and (active := self.store.read(lambda con: models.get_active_model(con, self.cluster))):
-            update_loss(self.store, active, self.config.read_claims)
+            update_loss(self.store, active, self.config.read_claims, self.config.max_activations)
         # While the fit of the windows is postponed, the collections have assessed all that is new.
         has_news = result.changed or (not windows.is_postponed and (self.reads_manifests or not is_assessed))
         if self.publish and has_news:
@@ -187,20 +192,23 @@ class Trainer:
 
 
 def _add_interference_profiles(
-    result: TrainingResult, imported: Mapping[str, str], samples: Mapping[str, sampling.Sample]
+    result: TrainingResult,
+    imported: Mapping[str, str],
+    samples: Mapping[str, sampling.Sample],
+    earlier: pa.Table | None,
 ) -> TrainingResult:
-    tables = {**result.tables, "pairs": sampled_traces.withdraw_clearances(result.tables["pairs"], samples.keys())}
+    tables = result.tables
     profiles, skill = build_interference_profiles(
         tables["pairs"],
         result.details["window_pairs"],
         tables["functions"],
         result.details["fits"],
         imported=imported,
+        earlier=earlier,
         may_be_full=result.metrics.get("may_be_full", False),
     )
-    profiles = sampled_traces.withdraw_neutral(profiles, tables["pairs"], samples.keys())
     details = {**result.details, "interference_profiles": profiles}
     seen = {*tables["functions"]["function"].to_pylist(), *details["workload_profiles"]["workload"].to_pylist()}
     metrics = {**result.metrics, "classifier": skill, "unused_classes": sorted(imported.keys() - seen)}
     metrics["sampling"] = sampled_traces.summarize_samples(samples)
-    return replace(result, tables=tables, details=details, metrics=metrics)
+    return replace(result, details=details, metrics=metrics)

@@ -16,8 +16,8 @@ import structlog
 from duckdb import DuckDBPyConnection
 
 from featurestore.microseconds import DAY_US, MICROSECOND, to_micros
-from featurestore.store import window_queries
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import window_queries
 from interference.registry import slices
 from interference.registry.slices import Slice, compute_fingerprint, digest_code, read_range
 from interference.windows.analysis import fit_panel

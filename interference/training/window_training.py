@@ -19,11 +19,12 @@ from featurestore.arrow_conversion import from_frame, to_frame
 from featurestore.microseconds import from_micros, to_micros
 from featurestore.records.hourly_loss import DAY, HOUR, RETENTION
 from featurestore.records.impact import IMPACT
-from featurestore.records.traced_workloads import drop_pairs
+from featurestore.records.subject_tables import drop_pairs
 from featurestore.records.verdicts import PairStatus
 from featurestore.schemas import DETAIL_TABLES, PARTLY_ASSESSED, WINDOW_PAIRS
-from featurestore.store import incident_queries, loss_queries, queries, window_queries
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import window_queries
+from featurestore.store.tables import incident_queries, loss_queries, queries
 from interference.profiles.function_profiles import AMOUNTS
 from interference.profiles.workload_profiles import build_workload_profiles
 from interference.registry import models

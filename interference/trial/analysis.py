@@ -14,8 +14,8 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.arrow_conversion import to_floats, to_mask
 from featurestore.records.trials import HARMFUL_VERDICTS, ArmSummary, Trial, TrialResult
-from featurestore.store.database import Store
-from featurestore.store.queries import query_arrow
+from featurestore.store.engine.database import Store
+from featurestore.store.tables.queries import query_arrow
 from interference.trial.confidence_sequence import POD_TUNING
 from interference.trial.displacement import measure_displacement
 from interference.trial.latency_queries import DataHorizon, read_coverage

@@ -15,7 +15,7 @@ from msgspec import structs
 
 from featurestore.arrow_conversion import to_floats
 from featurestore.records.trials import Trial
-from featurestore.store.queries import query_arrow
+from featurestore.store.tables.queries import query_arrow
 from interference.trial.latency_queries import read_workload_latency
 from pipeline.records import Period
 

@@ -21,7 +21,7 @@ from scipy.sparse.linalg import lsqr
 from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import to_floats, to_ints
 from featurestore.records.trials import Trial
-from featurestore.store.queries import query_arrow
+from featurestore.store.tables.queries import query_arrow
 from interference.trial.confidence_sequence import POD_TUNING
 
 

@@ -10,10 +10,10 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.records.trials import Trial
-from featurestore.store.activation_pods import LOGGED_PODS
-from featurestore.store.database import Store
-from featurestore.store.queries import query_arrow
-from featurestore.store.training_data import split_period
+from featurestore.store.engine.database import Store
+from featurestore.store.reads.training_data import split_period
+from featurestore.store.tables.activation_pods import LOGGED_PODS
+from featurestore.store.tables.queries import query_arrow
 from pipeline.records import Period
 from pipeline.schemas import IMPORTED_UID_PREFIX
 

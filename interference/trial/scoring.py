@@ -17,9 +17,9 @@ from duckdb import DuckDBPyConnection
 from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import from_floats, to_codes, to_floats, to_ints, to_micros, unique_strings
 from featurestore.records.trials import ENROLMENT_LABEL, Trial
-from featurestore.store.database import Store
-from featurestore.store.decisions import CLOCK_TOLERANCE, LATE_DATA_WINDOW, MAX_SCHEDULING_DELAY
-from featurestore.store.queries import query_arrow
+from featurestore.store.engine.database import Store
+from featurestore.store.tables.decisions import CLOCK_TOLERANCE, LATE_DATA_WINDOW, MAX_SCHEDULING_DELAY
+from featurestore.store.tables.queries import query_arrow
 from interference.trial import latency_queries
 from interference.trial.latency_queries import DataHorizon, Source
 from interference.trial.scores import LatencySeries, list_reference_lags, score_period, score_pods

@@ -10,7 +10,7 @@ from functools import cache, partial
 from typing import Final, Protocol
 
 from featurestore.numeric.parallel_map import create_pool, map_ordered
-from pipeline.cpu_limit import available_cpus
+from pipeline.process.cpu_limit import available_cpus
 
 _MAX_PROCESSES: Final = 4
 #: Each process gets a copy of the panel. The copies have at most this many rows together, which bounds the memory.

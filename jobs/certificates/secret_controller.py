@@ -18,7 +18,7 @@ from pipeline.errors import SourceError, TemporaryError
 
 _log = structlog.get_logger(__name__)
 _JSON_PATCH: Final = "application/json-patch+json"
-_TOKEN_KEYS: Final = ("admission", "replica")
+_TOKEN_KEYS: Final = ("admission", "replica", "traces")
 
 
 @dataclass(frozen=True)

@@ -1,13 +1,15 @@
 """Settings for storage, schedules, training, recommendations, stream jobs and disk-aware scheduling."""
 
+import hashlib
 import os
+import shutil
 from datetime import timedelta
 from pathlib import Path
 from typing import ClassVar
 
 from pydantic import AwareDatetime, Field, model_validator
 
-from jobs.config.field_types import DOMAIN_PATTERN, Duration, File, SettingsGroup
+from jobs.config.field_types import DOMAIN_PATTERN, Duration, File, SettingsGroup, Size, parse_size
 from rules.view.policy_settings import Mode
 
 
@@ -25,6 +27,21 @@ class StoreSettings(SettingsGroup):
         timedelta(days=30),
         description="how long usage, windows and activations are kept; placements and decisions three times as long",
     )
+    max_size: Size | None = Field(
+        None,
+        description="size of the database's used blocks, such as 16Gi or 80% of its disk, at which the oldest learned"
+        " activations expire early",
+    )
+
+    def resolve_max_size(self) -> int | None:
+        """Return `max_size` in bytes. A share sets no limit if the file system reports no size."""
+        if self.max_size is None:
+            return None
+        try:
+            disk_bytes = shutil.disk_usage(self.path.resolve().parent).total
+        except OSError:  # The store reports a missing directory.
+            disk_bytes = 0
+        return parse_size(self.max_size, disk_bytes) or None
 
     @property
     def control(self) -> Path:
@@ -45,6 +62,10 @@ class StoreSettings(SettingsGroup):
     def spool(self) -> Path:
         """The directory for API result pages and decisions that are not yet in the database."""
         return self.path.parent / f"{self.path.stem}.spool"
+
+    def get_trace_spool(self, cluster: str) -> Path:
+        """Return the directory of a cluster's received spans that are not yet in the database."""
+        return self.spool / f"traces-{hashlib.sha256(cluster.encode()).hexdigest()[:16]}"
 
     @model_validator(mode="after")
     def _check_suffix(self) -> StoreSettings:
@@ -107,7 +128,7 @@ class LearnSettings(SettingsGroup):
     activations: int = Field(
         DEFAULT_MAX_ACTIVATIONS,
         ge=1,
-        description="maximum activations in one slice of time (at least one hour), which is fitted in memory",
+        description="maximum activations that one fit holds in memory",
     )
     spark_master: str | None = Field(
         None, description="URL of a Spark master, such as spark://head:7077, whose workers fit the changed slices"

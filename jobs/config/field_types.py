@@ -1,4 +1,4 @@
-"""Validated field types for settings: durations, files, URLs, secrets and headers."""
+"""Validated field types for settings: durations, sizes, files, URLs, secrets and headers."""
 
 import re
 from datetime import timedelta
@@ -9,6 +9,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Sec
 
 from pipeline.clients.http_helpers import is_header_safe, parse_base_url
 from pipeline.errors import BadInput
+from pipeline.objects.quantity import parse_quantity
 from pipeline.times import parse_duration
 
 _MAX_DURATION = timedelta(days=36525)
@@ -23,6 +24,23 @@ def _check_duration(value: timedelta) -> timedelta:
 
 
 Duration = Annotated[timedelta, BeforeValidator(parse_duration), AfterValidator(_check_duration)]
+
+
+def parse_size(text: str, disk_bytes: int) -> int:
+    """Convert a size such as ``16Gi``, ``500MB`` or ``80%`` of a disk to bytes, or raise `ValueError`."""
+    is_share = text.endswith("%")
+    quantity = parse_quantity(text.replace(" ", "").removesuffix("%" if is_share else "B"))
+    if quantity is None or quantity.value < 1 or (is_share and quantity.value > 100):
+        raise ValueError("must be a size such as 16Gi or 500MB, or a share of the disk such as 80%")
+    return min(int(quantity.value * disk_bytes / 100 if is_share else quantity.value), 2**62)
+
+
+def _check_size(value: object) -> str:
+    parse_size(str(value), 0)
+    return str(value)
+
+
+Size = Annotated[str, BeforeValidator(_check_size)]
 
 
 def _check_file_name(value: Path) -> Path:

@@ -25,6 +25,12 @@ class ServeSettings(SettingsGroup):
         description="address to listen on; default: all interfaces if clients must authenticate, else loopback",
     )
     port: int | None = Field(None, ge=0, le=65535, description="port to listen on; default: 8443 with TLS, else 8080")
+    traces_port: int = Field(
+        4318,
+        ge=1,
+        le=65535,
+        description="port for OTLP/HTTP, which is open only if a cluster has `traces.token_file`",
+    )
     tls_cert: File | None = Field(None, description="certificate file, reloaded when it changes")
     tls_key: File | None = Field(None, description="key file, reloaded when it changes")
     client_ca: File | None = Field(

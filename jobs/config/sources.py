@@ -8,7 +8,7 @@ from pydantic import Field, SecretStr, model_validator
 from jobs.config.field_types import BearerToken, Duration, File, Headers, SettingsGroup, base_url_validator
 from pipeline.errors import BadInput
 from pipeline.function_names import DEFAULT_NAMESPACES, FUNCTION_LABELS
-from pipeline.latency_families import LatencyFamily, define_family
+from pipeline.monitoring.latency_families import LatencyFamily, define_family
 
 
 class KubernetesSettings(SettingsGroup):
@@ -168,9 +168,27 @@ class OpenWhiskSettings(SettingsGroup):
 
 
 class TraceSettings(SettingsGroup):
-    """Files of OpenTelemetry traces."""
+    """OpenTelemetry traces, which are received by OTLP/HTTP or read from files."""
 
-    directory: File = Field(description="directory to which the Collector's file exporter writes OTLP JSON")
+    token_file: File | None = Field(
+        None,
+        description="file with a bearer token; if set, the server receives spans with that token as this cluster's",
+    )
+    max_spool_mib: int = Field(
+        1024, ge=1, description="compressed size of the received spans that may wait for the next collection"
+    )
+    directory: File | None = Field(
+        None, description="directory to which the Collector's file exporter writes OTLP JSON"
+    )
+    complete: bool = Field(
+        False, description="declare that no sampler drops spans, so that a lack of overlaps can clear a function"
+    )
+
+    @model_validator(mode="after")
+    def _check_purpose(self) -> TraceSettings:
+        if not self.model_fields_set & {"token_file", "directory", "complete"}:
+            raise ValueError("set token_file to receive spans, or directory to read them from files")
+        return self
 
 
 #: A cluster name may contain anything except control characters.
@@ -189,6 +207,16 @@ class ClusterSettings(SettingsGroup):
     prometheus: PrometheusSettings | None = None
     openwhisk: OpenWhiskSettings | None = None
     traces: TraceSettings | None = None
+
+    @property
+    def receives_traces(self) -> bool:
+        """Whether the server takes this cluster's spans by OTLP/HTTP."""
+        return self.traces is not None and self.traces.token_file is not None
+
+    @property
+    def collects_traces(self) -> bool:
+        """Whether spans are received or read from a directory, and not only imported."""
+        return self.receives_traces or (self.traces is not None and self.traces.directory is not None)
 
     @property
     def invoker_namespace(self) -> str | None:

@@ -20,10 +20,14 @@ from typing import BinaryIO, Final
 import msgspec
 from duckdb import DuckDBPyConnection
 
-from featurestore.store import control_store, damaged_files, decision_spool, queries, recovery
-from featurestore.store.control_store import ControlStore
-from featurestore.store.database import Store
+from featurestore.store.engine import control_store, damaged_files, recovery
+from featurestore.store.engine.control_store import ControlStore
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import training_data
+from featurestore.store.tables import queries
+from featurestore.store.writes import decision_spool
 from interference.registry import slices
+from interference.registry.checkpoints import Checkpoints
 from interference.registry.snapshot_builder import publish_snapshot
 from jobs.config import StoreSettings
 from jobs.runtime.digest_headers import sha256_path
@@ -111,6 +115,8 @@ def write_backup_file(settings: StoreSettings, path: Path, now: datetime) -> Pat
         The new name of that backup if the store lacks one of its histories, as after the loss of a volume.
     """
     earlier = _read_manifest(path) if path.exists() else None
+    if path.is_symlink():  # The link stays, and leads to the new archive.
+        path = path.resolve()
     kept = None
     with atomic_write(path, sync=True) as file:
         manifest = write_backup(settings, file, now, spare_directory=path.parent)
@@ -203,6 +209,8 @@ def restore_backup(
         with slices.lock_directory(store):
             slices.adopt_files(store, list(restored.slice_directory.glob(f"*{slices.SUFFIX}")))
             replaced = _replace_database(store, restored.path)
+        for cluster in store.read(training_data.list_clusters):  # They may rely on rows that the backup lacks.
+            Checkpoints(store, cluster).delete()
         with suppress(CorruptFileError):
             trial_store.copy_halted_trials(control, restored_control, now)
         replaced += control_store.replace_control_store(control, control_store.dump_control_store(restored_control))

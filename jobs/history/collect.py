@@ -19,15 +19,20 @@ import structlog
 from duckdb import DuckDBPyConnection
 from filelock import FileLock
 
-from featurestore.store import decision_spool, gaps, ingest, queries, traced_pods
-from featurestore.store.database import Store
-from featurestore.store.ingest import IngestResult
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import queries, traced_pods
+from featurestore.store.writes import decision_spool, gaps, ingest
+from featurestore.store.writes.ingest import IngestResult
+from interference.registry.snapshot_builder import publish_snapshot
+from interference.registry.snapshot_file import load_snapshot
 from jobs.config import ClusterSettings, Settings
+from jobs.history.size_limit import enforce_max_size
 from jobs.history.sources import SOURCES, CollectedSource, Collector, configured_sources, reconcile_action_pods
 from jobs.history.window_collection import configured_window_sources
 from pipeline.collectors.windows.cluster_selection import SeveralClusters
 from pipeline.errors import BadInput, ColocationError, SourceError
-from pipeline.records import Batch, Gap, Period
+from pipeline.importers.traces.batches import sum_no_runs
+from pipeline.records import Batch, Gap, NoRuns, Period
 
 _log = structlog.get_logger(__name__)
 
@@ -48,7 +53,8 @@ class CollectionResult:
         refused: Number of records rejected as invalid. The field keeps this name because it is published.
         outcome: ``ok``, ``partial`` or ``failed``.
         reason: Error code of the failure, or "".
-        message: The first failure or rejected record, or why the source was skipped. Otherwise it is empty.
+        message: The first failure or rejected record, or why the source was skipped. For traces, it also counts
+            the spans that were no runs.
     """
 
     cluster: str
@@ -126,7 +132,11 @@ def run(
             ]
             futures.append(pool.submit(collect_one, cluster.name, source, after))
         outcomes = [future.result() for future in futures]
+    failures = store.read(_list_failures)
     _record_runs(store, outcomes, started, now())
+    has_new_drives = any(outcome.source == "disks" and outcome.rows for outcome in outcomes)
+    if has_new_drives or store.read(_list_failures) != failures:
+        _refresh_snapshot(store, settings.store.snapshot)
     for cluster in selected:
         if cluster.openwhisk is not None and (not only or "windows" in only):
             reconcile_action_pods(store, cluster, started)
@@ -134,7 +144,26 @@ def run(
         if may_name_pods and store.read(partial(traced_pods.has_traced_pods, cluster=cluster.name)):
             store.write(partial(traced_pods.confirm_workloads, cluster=cluster.name))
     decision_spool.flush_spool(store, settings.store.spool)  # in case no supervisor is running
+    has_new_runs = any(outcome.source in ("activations", "traces") and outcome.rows for outcome in outcomes)
+    if has_new_runs and (note := enforce_max_size(settings.store, store)):
+        _log.warning(note)
     return outcomes
+
+
+def _list_failures(con: DuckDBPyConnection) -> set[tuple[str, str]]:
+    """Return the cluster and the name of each source whose last run failed."""
+    health = queries.read_source_health(con).to_pylist()
+    return {(row["cluster"], row["source"]) for row in health if row["outcome"] == "failed"}
+
+
+def _refresh_snapshot(store: Store, path: Path) -> None:
+    """Publish the present drives and health. The snapshot keeps its time, which shows how old the results are."""
+    if not path.exists():
+        return
+    try:
+        publish_snapshot(store, path, load_snapshot(path).created)
+    except ColocationError as error:  # The rows are stored, and the next training publishes them.
+        _log.warning("failed to update the snapshot", error=str(error))
 
 
 def exit_code(outcomes: Sequence[CollectionResult]) -> int:
@@ -224,7 +253,7 @@ def _collect_source(
         report.rejected,
         report.outcome,
         report.reason,
-        report.message,
+        report.describe(),
         (now() - started).total_seconds(),
     )
 
@@ -237,6 +266,11 @@ class _SourceReport:
         self.outcome = "ok"
         self.reason = ""
         self.message = skip_reason
+        self.no_runs: tuple[NoRuns, ...] = ()
+
+    def describe(self) -> str:
+        no_runs = f"these spans are no runs: {'; '.join(map(str, self.no_runs))}" if self.no_runs else ""
+        return "; ".join(filter(None, (self.message, no_runs)))
 
     def add_batch(self, batch: Batch, *, last: bool) -> None:
         # Early windows may predate the server's data, so an empty result counts only in the last window.
@@ -257,6 +291,7 @@ class _SourceReport:
         self.rows += written.rows
         self.duplicates += written.duplicates
         self.rejected += written.rejected
+        self.no_runs = sum_no_runs(self.no_runs + written.no_runs)
         if self.outcome == "failed" and self.rows:
             self.outcome = "partial"
 

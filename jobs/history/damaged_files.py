@@ -2,9 +2,9 @@
 
 from glob import escape
 
-from featurestore.store.damaged_files import DamagedFile, list_kept
-from featurestore.store.database import Store
-from featurestore.store.recovery import log_path
+from featurestore.store.engine.damaged_files import DamagedFile, list_kept
+from featurestore.store.engine.database import Store
+from featurestore.store.engine.recovery import log_path
 from jobs.config import StoreSettings
 
 

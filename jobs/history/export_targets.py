@@ -7,7 +7,7 @@ import shutil
 import tempfile
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -22,6 +22,10 @@ from pipeline.errors import BadInput
 #: begin with a dot.
 _STAGING_DIRECTORY: Final = ".writing"
 _BACKUP_DIRECTORY: Final = ".before"
+_STAGED_NAME: Final = "partition"
+#: The path of a partition, and that of a file which the export writes, relative to its partition.
+PARTITION: Final = r"\w+/cluster=[^/]+(?:/day=[\d-]+)?"
+DATA_FILE: Final = r"(?:node=[^/]*/)?data_\d+\.parquet"
 
 
 @dataclass(frozen=True)
@@ -32,7 +36,7 @@ class ExportTarget(ABC):
         name: Its path or URL for messages, without options.
         files: The file system that has it.
         root: Its path in that file system.
-        staging: A local directory for new partitions.
+        staging: The local path at which to create a new partition.
     """
 
     name: str
@@ -49,7 +53,7 @@ class ExportTarget(ABC):
 
     @abstractmethod
     def replace(self, partition: str, staged: Path) -> None:
-        """Move a local directory to a path that is relative to the root."""
+        """Replace the data files of a partition by those in a local directory. Its other files stay."""
 
 
 class _LocalDirectory(ExportTarget):
@@ -57,6 +61,11 @@ class _LocalDirectory(ExportTarget):
         """A directory cannot be replaced atomically, so the old one is first moved to where `_recover` finds it."""
         target = Path(self.root, partition)
         target.parent.mkdir(parents=True, exist_ok=True)
+        for path in (target, *target.glob("node=*"), *_list_data_files(target)):
+            if path.is_symlink():
+                raise BadInput(f"{path}: is a link, which the export would replace; move its target here")
+            if path.is_dir() and path.suffix == ".parquet" and not path.name.startswith("node="):
+                raise BadInput(f"{path}: is a directory, but the export needs this name for a file; move it away")
         backup = Path(self.root, _BACKUP_DIRECTORY, quote(partition, safe=""))
         if target.exists():
             for path in staged.rglob("*.parquet"):  # The old files may be the only other copy of their rows.
@@ -66,12 +75,12 @@ class _LocalDirectory(ExportTarget):
             target.rename(backup)
         staged.rename(target)
         if backup.exists():
-            shutil.rmtree(backup)
+            _discard(backup, target)
 
 
 class _ObjectStore(ExportTarget):
     def replace(self, partition: str, staged: Path) -> None:
-        """Upload the files in their sorted order, each atomically, and then delete the partition's other files."""
+        """Upload the files in their sorted order, each atomically, and then delete the other data files."""
         outdated = set(self.list_files(partition))
         for name in sorted(file.relative_to(staged).as_posix() for file in staged.rglob("*.parquet")):
             target = f"{self.root}/{partition}/{name}"
@@ -81,7 +90,8 @@ class _ObjectStore(ExportTarget):
                 stream.write(content)
             outdated.discard(f"{partition}/{name}")
         for path in outdated:
-            self.files.delete_file(f"{self.root}/{path}")
+            if re.fullmatch(DATA_FILE, path.removeprefix(f"{partition}/")):
+                self.files.delete_file(f"{self.root}/{path}")
         shutil.rmtree(staged)
 
 
@@ -103,7 +113,7 @@ def _open_url(url: str) -> Iterator[ExportTarget]:
     try:
         files, root = fs.FileSystem.from_uri(url)
         with tempfile.TemporaryDirectory(prefix="colocate-export-") as staging:
-            yield _ObjectStore(name, files, root.rstrip("/"), Path(staging))
+            yield _ObjectStore(name, files, root.rstrip("/"), Path(staging, _STAGED_NAME))
     except (pa.ArrowException, OSError) as error:
         problem = str(error).splitlines()[0].replace(f"?{options}", "")
         advice = "check the URL, that the bucket exists, and the credentials in the environment"
@@ -117,8 +127,9 @@ def _open_directory(directory: Path) -> Iterator[ExportTarget]:
             root = directory.resolve()
             _recover(root)
             try:
-                (root / _STAGING_DIRECTORY).mkdir()
-                yield _LocalDirectory(str(directory), fs.LocalFileSystem(), str(root), root / _STAGING_DIRECTORY)
+                staging = root / _STAGING_DIRECTORY / _STAGED_NAME
+                staging.parent.mkdir(exist_ok=True)
+                yield _LocalDirectory(str(directory), fs.LocalFileSystem(), str(root), staging)
             finally:
                 _recover(root)
     except OSError as error:
@@ -146,8 +157,30 @@ def _lock(directory: Path) -> Iterator[None]:
 def _recover(directory: Path) -> None:
     """Restore a partition that an interrupted export had moved away, and delete the temporary directories."""
     for old in (directory / _BACKUP_DIRECTORY).glob("*"):
-        if not (place := directory / unquote(old.name)).exists():
-            old.rename(place)
+        if re.fullmatch(PARTITION, partition := unquote(old.name)):
+            if (directory / partition).exists():
+                _discard(old, directory / partition)
+            else:
+                old.rename(directory / partition)
+    if (staged := directory / _STAGING_DIRECTORY / _STAGED_NAME).exists():
+        shutil.rmtree(staged)
     for name in (_STAGING_DIRECTORY, _BACKUP_DIRECTORY):
-        if (directory / name).exists():
-            shutil.rmtree(directory / name)
+        with suppress(OSError):  # It is missing, or has files of somebody else.
+            (directory / name).rmdir()
+
+
+def _list_data_files(partition: Path) -> list[Path]:
+    paths = partition.rglob("*.parquet")
+    return [path for path in paths if re.fullmatch(DATA_FILE, path.relative_to(partition).as_posix())]
+
+
+def _discard(old: Path, new: Path) -> None:
+    """Delete the data files of a replaced partition, and move all its other files to the new one."""
+    for path in _list_data_files(old):
+        path.unlink()
+    for folder, _, names in old.walk(top_down=False):
+        for name in names:
+            target = new / folder.relative_to(old) / name
+            target.parent.mkdir(parents=True, exist_ok=True)
+            (folder / name).rename(target)
+        folder.rmdir()

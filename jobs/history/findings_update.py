@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import closing
 from datetime import datetime, timedelta
 from functools import partial
+from itertools import product
 from pathlib import Path
 from urllib.parse import quote
 
@@ -19,10 +20,12 @@ from filelock import FileLock
 from msgspec.structs import replace
 
 from diagnosis.causes import rollouts
+from diagnosis.findings.pod_conflicts import find_pod_conflicts
 from diagnosis.findings.ranking import Evidence
-from diagnosis.harm.traffic import sort_by_workload
+from diagnosis.harm.traffic import add_runs, sort_by_workload
 from diagnosis.harm.usual_level import REACH
-from diagnosis.place.function_rows import measure_functions
+from diagnosis.place.calls import add_traced_calls
+from diagnosis.place.risen_functions import select_risen
 from diagnosis.place.service_rows import measure_services
 from diagnosis.problems import findings_table, published
 from diagnosis.problems.alerts import AlertOptions
@@ -30,23 +33,17 @@ from diagnosis.problems.model_plots import save_plots
 from diagnosis.team_access.namespaces import map_function_teams
 from featurestore.records.finding_parts import SlowRevision
 from featurestore.records.findings import Findings, NoisyNeighbour, SlowRollout
-from featurestore.records.hourly_loss import DAY, HOUR, RETENTION, REVISED_PERIOD, RISES, SERVICES, floor_hour
+from featurestore.records.hourly_loss import DAY, HOUR, PARTS, RETENTION, REVISED_PERIOD, RISES, SERVICES, floor_hour
 from featurestore.records.incidents import Incident
 from featurestore.records.memory import Memory
 from featurestore.snapshot import Snapshot, iter_rows, map_function_namespaces
-from featurestore.store import (
-    collected_windows,
-    incident_queries,
-    loss_queries,
-    memory_tables,
-    queries,
-    window_queries,
-)
-from featurestore.store.action_pods import read_function_index
-from featurestore.store.control_store import ControlStore
-from featurestore.store.database import Store
-from featurestore.store.pod_starts import read_pod_starts
-from featurestore.store.workload_peaks import read_memory_peaks
+from featurestore.store.engine.control_store import ControlStore
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import run_sums, window_queries
+from featurestore.store.reads.pod_starts import read_pod_starts
+from featurestore.store.reads.workload_peaks import read_memory_peaks
+from featurestore.store.tables import collected_windows, incident_queries, loss_queries, memory_tables, queries
+from featurestore.store.writes.action_pods import read_function_index
 from interference.registry import models
 from interference.registry.snapshot_builder import build_snapshot, publish_snapshot
 from interference.windows.claims import list_claims
@@ -58,7 +55,7 @@ from pipeline.clients.service_account import read_own_namespace
 from pipeline.collectors import memory_peaks, throttling, workloads
 from pipeline.collectors.cluster_state import read_cluster_state
 from pipeline.errors import BadInput, ColocationError
-from pipeline.inventory import take_inventory
+from pipeline.monitoring.inventory import take_inventory
 from pipeline.objects.cluster_state import ClusterState, Throttling
 from pipeline.records import Period
 from pipeline.schemas import WINDOWS
@@ -189,6 +186,8 @@ def assess_store(
     In the namespaces of `trial_scopes`, where "" stands for all, a trial withholds the advice from new pods.
     """
     evidence = published.read_evidence(snapshot, cluster, length)
+    conflicts = store.read(lambda con: find_pod_conflicts(con, snapshot, cluster))
+    evidence = dataclasses.replace(evidence, pod_conflicts=conflicts)
     newest, notes = _choose_windows(store, cluster, snapshot.created)
     previous = published.read_plan(snapshot, cluster)
     since = min(since, previous.until) if since and previous and previous.until else None
@@ -198,15 +197,27 @@ def assess_store(
         since = max(newest.since, since - SlowRevision.COMPARED)
         read = Period(max(newest.since, floor_hour(since - REACH)), newest.until)
     windows = sort_by_workload(window_queries.read_windows(store, cluster, read)) if read else WINDOWS.empty_table()
-    if period := _extend_period(evidence.period, newest, length):
+    period = _extend_period(evidence.period, newest, length)
+    incidents: Sequence[Incident] = []
+    if period:
         # The snapshot has only the newest incidents, and single hours for only a month. A fix can be older.
-        incidents = store.read(lambda con: incident_queries.read_incidents(con, cluster, period.until - RETENTION))
-        if newest and read:
-            revisions = _find_revisions(store, cluster, read, since, windows, incidents, previous or Findings())
-            evidence = dataclasses.replace(evidence, revisions=revisions)
-            _update_services(store, cluster, Period(since or newest.since, newest.until), windows, evidence)
-        first = min([period.until - REVISED_PERIOD, *([newest.since] if newest else [])])
-        _update_functions(store, cluster, Period(since or first, period.until))
+        oldest = period.until - RETENTION
+        incidents = store.read(lambda con: incident_queries.read_incidents(con, cluster, oldest))
+    if newest and read:
+        revisions = _find_revisions(store, cluster, read, since, windows, incidents, previous or Findings())
+        evidence = dataclasses.replace(evidence, revisions=revisions)
+    model = store.read(lambda con: models.get_active_model(con, cluster))
+    ends = [period.until if period else None, model.period_end if model else None]
+    runs = None
+    if until := max(filter(None, ends), default=None):
+        first = min([until - REVISED_PERIOD, *([newest.since] if newest else [])])
+        of_windows = Period(since or newest.since, newest.until) if newest else None
+        runs = _update_delays(store, cluster, Period(since or first, until), of_windows, windows, evidence)
+    if runs and len(times := runs.filter(pc.field("requests") > 0)["time"]):
+        risen = Period(floor_hour(pc.min(times).as_py()), pc.max(times).as_py() + timedelta(minutes=1))
+        if not (period and risen.until <= period.until + timedelta(minutes=1)):
+            period = _extend_period(period, risen, length)  # A function without neighbours has no pair to date it.
+    if period:
         loss = store.read(
             lambda con: loss_queries.read_loss(con, cluster, period.since, period.until - REVISED_PERIOD)
         )
@@ -221,9 +232,11 @@ def assess_store(
         previous=previous,
         memory=store.read(lambda con: memory_tables.read_memory(con, cluster)),
         memory_peaks=peaks,
+        runs=runs,
         keeps_measurements=since is not None,
         alerting=alerting,
         functions=published.list_functions(snapshot, cluster),
+        cluster=cluster,
         mode=_find_function_mode(snapshot, cluster, policy) if policy.is_served else None,
         measure_reach=partial(_measure_reach, store, snapshot, cluster, policy),
         find_webhook_terms=partial(_find_webhook_terms, snapshot, cluster, policy, trial_scopes),
@@ -273,34 +286,47 @@ def _find_revisions(
     return revisions
 
 
-def _update_services(store: Store, cluster: str, period: Period, windows: pa.Table, evidence: Evidence) -> None:
-    """Store the result of `measure_services` for a period. The windows may begin earlier."""
-    first = period.since
-    is_whole_hour = pc.min(windows["time"]).as_py() <= floor_hour(first)
-    has_earlier = store.read(lambda con: loss_queries.has_loss_before(con, cluster, SERVICES, floor_hour(first)))
-    if has_earlier and not is_whole_hour:
-        first = floor_hour(first) + HOUR  # A part of the first hour must not replace the whole.
+def _update_delays(
+    store: Store, cluster: str, of_runs: Period, of_windows: Period | None, windows: pa.Table, evidence: Evidence
+) -> pa.Table | None:
+    """Store the result of `measure_services` for the periods of the runs and the `windows`, which can be longer.
+
+    Returns:
+        The sums of the runs that were measured, if any.
+    """
+    updates: list[tuple[Period, list[str] | None]] = []
+    if of_windows:
+        hour = floor_hour(of_windows.since)
+        has_earlier = store.read(lambda con: loss_queries.has_loss_before(con, cluster, SERVICES, hour))
+        if has_earlier and pc.min(windows["time"]).as_py() > hour:
+            hour += HOUR  # A part of the first hour must not replace the whole.
+        updates.append((Period(hour, of_windows.until), None))
+    read = Period(floor_hour(of_runs.since - REACH), of_runs.until)
+    sums = store.read(lambda con: run_sums.sum_activations(con, cluster, read))
+    sums = sums.filter(~pc.starts_with(pc.field("workload"), REGION_PREFIX))
+    if functions := sums.filter(pc.field("requests") > 0)["workload"].unique().to_pylist():
+        since = max(of_runs.since, pc.min(sums["time"]).as_py())
+        updates.append((Period(floor_hour(since), of_runs.until), functions))
+    if not updates:
+        return None
+    first = min(period.since for period, _ in updates)
     loss = store.read(lambda con: loss_queries.read_loss(con, cluster, first - REACH, first - REACH))
-    calls = store.read(lambda con: queries.read_calls(con, cluster, floor_hour(first - REACH), period.until))
-    rows = measure_services(windows, loss, first, evidence.revisions, calls)
+    calls = store.read(lambda con: queries.read_calls(con, cluster, floor_hour(first - REACH), of_runs.until))
+    if len(sums := select_risen(sums, loss)):
+        callers = sums["workload"].unique().to_pylist()
+        calls = add_traced_calls(calls, store.read(lambda con: run_sums.sum_calls(con, cluster, read, callers)))
+        windows = add_runs(windows, sums)
+    rows = measure_services(windows, loss, first, evidence.revisions, calls, with_parts=True)
 
     def replace_rows(con: DuckDBPyConnection) -> None:
-        for source in (SERVICES, RISES):
-            own = rows.filter(pc.field("source") == source)
-            loss_queries.replace_loss(con, cluster, source, Period(first, period.until), own)
+        for (period, victims), source in product(updates, (SERVICES, RISES, PARTS)):
+            is_inside = (pc.field("hour") >= period.since) & (pc.field("hour") < period.until)
+            own = rows.filter(is_inside & (pc.field("source") == source))
+            own = own if victims is None else own.filter(pc.field("victim").isin(victims))
+            loss_queries.replace_loss(con, cluster, source, period, own, victims)
 
     store.write(replace_rows)
-
-
-def _update_functions(store: Store, cluster: str, period: Period) -> None:
-    """Store the result of `measure_functions` for a period."""
-    read = Period(floor_hour(period.since - REACH), period.until)
-    sums = store.read(lambda con: window_queries.sum_activations(con, cluster, read))
-    functions = [name for name in sums["workload"].unique().to_pylist() if not name.startswith(REGION_PREFIX)]
-    if functions:
-        loss = store.read(lambda con: loss_queries.read_loss(con, cluster, read.since, read.since))
-        rows = measure_functions(sums.filter(pc.field("workload").isin(functions)), loss, period.since)
-        store.write(lambda con: loss_queries.replace_loss(con, cluster, RISES, period, rows, functions))
+    return sums
 
 
 def _measure_reach(

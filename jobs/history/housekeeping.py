@@ -3,9 +3,10 @@
 from collections.abc import Mapping
 from datetime import datetime
 
-from featurestore.store import decisions, queries, training_data
-from featurestore.store.control_store import ControlStore
-from featurestore.store.database import Store
+from featurestore.store.engine.control_store import ControlStore
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import training_data
+from featurestore.store.tables import decisions, queries
 from jobs.config import Settings
 from jobs.trial.trial_store import list_trials
 from pipeline.errors import ColocationError

@@ -6,9 +6,12 @@ are stored in batches.
 """
 
 import gzip
+import shutil
+import tempfile
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import ExitStack
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
 from itertools import accumulate, count, pairwise, starmap
@@ -19,17 +22,21 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
-from featurestore.store import activation_staging, imported_pods, queries, traced_pods
-from featurestore.store.control_store import ControlStore
-from featurestore.store.database import Store, staging_connection
-from featurestore.store.ingest import IMPORT_SOURCE, ingest
-from featurestore.store.time_ranges import ALL_TIME
+from featurestore.microseconds import from_micros
+from featurestore.store.engine.control_store import ControlStore
+from featurestore.store.engine.database import Store, staging_connection
+from featurestore.store.engine.time_ranges import ALL_TIME
+from featurestore.store.reads import imported_pods
+from featurestore.store.tables import queries, traced_pods
+from featurestore.store.writes import activation_staging
+from featurestore.store.writes.ingest import IMPORT_SOURCE, ingest
 from interference.registry import slices
 from interference.registry.checkpoints import Checkpoints
 from interference.registry.snapshot_builder import publish_snapshot
 from jobs.config import Settings, cluster_names
 from jobs.history.housekeeping import read_retention
 from jobs.history.incident_search import search_import
+from jobs.history.size_limit import enforce_max_size
 from jobs.trial.trial_store import delete_cluster_trials
 from pipeline.collectors import nodes
 from pipeline.collectors.kubernetes_helpers import rows_to_table
@@ -38,17 +45,33 @@ from pipeline.file_io import open_text
 from pipeline.formats import count_noun
 from pipeline.importers import openwhisk_validation, sanity_checks, table_conversion, windows
 from pipeline.importers.json_yaml_reader import read_documents
-from pipeline.importers.trace_batches import select_traces
+from pipeline.importers.table_spool import TableSpool
+from pipeline.importers.traces.batches import select_traces, sum_no_runs
 from pipeline.objects import node_from_mapping
 from pipeline.objects.invoker_logs import InvokerLog
-from pipeline.records import Batch, Period, Rejection
+from pipeline.records import Batch, NoRuns, Period, Rejection
 from pipeline.schemas import NODES
 
 _NODE_LIST_KINDS = ("List", "NodeList")
+#: Beyond this size, the checked activations wait in a temporary file.
+_MAX_SPOOL_MEMORY = 32 << 20
 #: An import warns of its rows that the retention deletes within this time.
 _EXPIRY_NOTICE = timedelta(days=7)
-#: The time column of the batches whose rows expire.
-_TIME_COLUMNS = {"activations": "start", "windows": "time", "placements": "started", "logged_pods": "at"}
+#: The table of each kind of import whose rows expire. Nodes and profiles stay until they are replaced.
+_EXPIRING_TABLES = {
+    "activations": "activations",
+    "windows": "windows",
+    "placements": "placements",
+    "invoker-logs": "logged_pods",
+}
+#: The time column of their batches.
+_TIME_COLUMNS = {
+    "activations": "start",
+    "spans": "start",
+    "windows": "time",
+    "placements": "started",
+    "logged_pods": "at",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +85,7 @@ class ImportResult:
         refusals: The first few invalid records or objects.
         ignored: Names of unknown columns.
         notes: Warnings about data that was imported but looks wrong.
+        no_runs: The spans of each kind that did not become runs.
     """
 
     kind: str
@@ -72,6 +96,7 @@ class ImportResult:
     refusals: tuple[Rejection, ...]
     ignored: tuple[str, ...]
     notes: tuple[str, ...] = ()
+    no_runs: tuple[NoRuns, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +105,9 @@ class _Parsed:
     ignored: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
     node_types: pa.Table | None = None
+    #: The times of the batches that have parts.
+    periods: tuple[Period, ...] = ()
+    temporary_files: ExitStack = field(default_factory=ExitStack)
 
 
 def import_files(
@@ -128,7 +156,6 @@ def import_files(
     at = now()
     steps = len(files) + 1
     done = count(1)
-    parsed = IMPORT_KINDS[kind](files, at, lambda _: progress(next(done), steps))
     store = store or Store(settings.store.path, settings.store.deadline)
 
     def complete_pods(con: DuckDBPyConnection) -> None:
@@ -138,7 +165,9 @@ def import_files(
             imported_pods.add_node_types(con, cluster, parsed.node_types, at)
 
     write = partial(ingest, store, cluster, collected=at, source=IMPORT_SOURCE, complete=complete_pods)
-    results = [write(batch) for batch in parsed.batches]
+    parsed = IMPORT_KINDS[kind](files, at, lambda _: progress(next(done), steps))
+    with parsed.temporary_files:
+        results = [write(batch) for batch in parsed.batches]
     for batch in parsed.batches:
         search_import(store, cluster, batch)
     parse_rejections = tuple(rejection for batch in parsed.batches for rejection in batch.rejected)
@@ -149,16 +178,19 @@ def import_files(
         if result.rejected
         for rejection in _find_rejected_records(batch)
     )
+    periods = [*parsed.periods, *(_find_period(batch, at) for batch in parsed.batches)]
     if traces:
         for batch in traces:
+            periods.append(_find_period(batch, at))
             results.append(write(batch))
             parse_rejections += batch.rejected
         parse_rejections = (*starmap(Rejection, traces.problems.items()), *parse_rejections)
-        notes += traces.list_notes()
+        notes += traces.list_notes(at)
     progress(steps, steps)
     notes += _conflict_notes(sum(result.conflicts for result in results))
     if settings.store.retention <= _EXPIRY_NOTICE or any(result.duplicates for result in results):
-        notes += _expiry_notes(settings, store, cluster, parsed.batches, at)
+        notes += _expiry_notes(settings, store, cluster, kind, list(filter(None, periods)), at)
+    notes += filter(None, [enforce_max_size(settings.store, store)])
     return ImportResult(
         kind,
         cluster,
@@ -168,29 +200,31 @@ def import_files(
         (parse_rejections + store_rejections)[:5],
         parsed.ignored,
         tuple(notes),
+        sum_no_runs(each for result in results for each in result.no_runs),
     )
 
 
+def _find_period(batch: Batch, at: datetime) -> Period | None:
+    """Return the first and the last time in a batch whose rows expire."""
+    if batch.table not in _TIME_COLUMNS:
+        return None
+    if batch.rows is None:
+        return Period(ALL_TIME.since, at) if batch.files else None
+    bounds = pc.min_max(batch.rows[_TIME_COLUMNS[batch.table]]).as_py()
+    return Period(bounds["min"], bounds["max"]) if bounds["min"] else None
+
+
 def _expiry_notes(
-    settings: Settings, store: Store, cluster: str, batches: Sequence[Batch], at: datetime
+    settings: Settings, store: Store, cluster: str, kind: str, periods: Sequence[Period], at: datetime
 ) -> Iterator[str]:
-    """Warn if rows in the period of the batches, which all belong to one table, are about to be deleted."""
-    table = batches[0].table if batches else ""
-    if table not in _TIME_COLUMNS:
+    """Warn if rows in the periods of an import are about to be deleted."""
+    if not periods:
         return
-    times = list[datetime]()
-    for batch in batches:
-        if batch.rows is None:
-            times += [ALL_TIME.since, at]
-        else:
-            times += filter(None, pc.min_max(batch.rows[_TIME_COLUMNS[table]]).as_py().values())
-    if not times:
-        return
-    span = Period(min(times), max(times))
+    span = Period(min(period.since for period in periods), max(period.until for period in periods))
     count = store.read(
         partial(
             queries.count_expired,
-            table=table,
+            table=_EXPIRING_TABLES[kind],
             cluster=cluster,
             span=span,
             now=at + _EXPIRY_NOTICE,
@@ -222,26 +256,33 @@ def _find_rejected_records(batch: Batch) -> tuple[Rejection, ...]:
 def _parse_activations(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
     """Parse any mix of OpenWhisk JSON files and CSV or Parquet tables."""
     records = list[Path]()
-    imported = list[tuple[pa.Table, tuple[str, ...]]]()
+    summaries = list[sanity_checks.ActivationSummary]()
+    ignored = list[str]()
     notes = list[str]()
-    for file in files:
-        if openwhisk_validation.looks_like_json(file):
-            last = openwhisk_validation.validate_records(file)
-            records.append(file)
-        else:
-            imported.append(table_conversion.read_activations(file))
-            rows = imported[-1][0]
-            last = pc.max(rows["start"].cast(pa.int64())).as_py()
-            notes += [f"{file}: {note}" for note in sanity_checks.check_activations(rows)]
-        notes += [f"{file}: {note}" for note in sanity_checks.check_time_unit(last)]
-        done(file)
-    notes += sanity_checks.check_node_columns(
-        [file for file in files if file not in records], [rows for rows, _ in imported]
-    )
-    batches = [Batch("activations", files=tuple(records))] if records else []
-    if imported:
-        batches.append(Batch("activations", rows=pa.concat_tables([rows for rows, _ in imported])))
-    return _Parsed(tuple(batches), _ignored_columns(imported), tuple(notes))
+    with ExitStack() as stack:
+        spool = TableSpool(stack.enter_context(tempfile.SpooledTemporaryFile(_MAX_SPOOL_MEMORY)))
+        for file in files:
+            if openwhisk_validation.looks_like_json(file):
+                last = openwhisk_validation.validate_records(file)
+                records.append(file)
+            else:
+                summary, names = table_conversion.read_activations(file, spool)
+                summaries.append(summary)
+                ignored += names
+                last = summary.last_start
+                notes += [f"{file}: {note}" for note in summary.list_warnings()]
+            notes += [f"{file}: {note}" for note in sanity_checks.check_time_unit(last)]
+            done(file)
+        notes += sanity_checks.check_node_columns([file for file in files if file not in records], summaries)
+        batches = [Batch("activations", files=tuple(records))] if records else []
+        if summaries:
+            batches.append(Batch("activations", parts=spool))
+        periods = tuple(
+            Period(from_micros(each.first_start), from_micros(each.last_start))
+            for each in summaries
+            if each.first_start is not None and each.last_start is not None
+        )
+        return _Parsed(tuple(batches), tuple(dict.fromkeys(ignored)), tuple(notes), None, periods, stack.pop_all())
 
 
 def _parse_windows(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
@@ -432,5 +473,6 @@ def purge_cluster(
         with slices.write_lock(session):
             deleted = queries.purge_cluster(session, cluster, progress)
         Checkpoints(session, cluster).delete()
+        shutil.rmtree(settings.store.get_trace_spool(cluster), ignore_errors=True)
         publish_snapshot(session, settings.store.snapshot, now())
     return [PurgedTable(table, rows, cluster) for table, rows in deleted.items()]

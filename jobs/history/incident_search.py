@@ -24,8 +24,9 @@ from diagnosis.incidents.steps import find_runs
 from featurestore.array_types import Mask
 from featurestore.records.hourly_loss import DAY_S, HOUR, RETENTION, floor_hour
 from featurestore.records.incidents import Incident, SharedResource
-from featurestore.store import collected_windows, incident_queries, loss_queries, queries, window_queries
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import window_queries
+from featurestore.store.tables import collected_windows, incident_queries, loss_queries, queries
 from pipeline.collectors.incidents.cluster_series import ClusterSeries
 from pipeline.collectors.incidents.node_details import NodeDetailReader
 from pipeline.collectors.incidents.overview import read_overview

@@ -6,9 +6,12 @@ from datetime import datetime
 from functools import partial
 
 from diagnosis.place.stored_claims import read_claims
-from featurestore.store import imported_pods, queries, training_data
-from featurestore.store.database import Store
-from interference.registry import models
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import imported_pods, sampling, training_data
+from featurestore.store.tables import queries
+from featurestore.store.writes import function_renames
+from interference.registry import models, slices
+from interference.registry.checkpoints import Checkpoints
 from interference.training.config import TrainingConfig
 from interference.training.engines.base import Engine, Progress, no_progress
 from interference.training.engines.local import LocalEngine
@@ -17,6 +20,7 @@ from interference.training.spark.driver import SparkEngine
 from interference.training.trainer import Trainer
 from jobs.config import Settings
 from jobs.history.findings_update import assess_and_publish
+from jobs.history.size_limit import limit_slice_rows
 from jobs.history.sources import reconcile_action_pods
 from jobs.history.unchanged_training import add_pod_notes
 from pipeline.errors import PermanentError
@@ -53,6 +57,7 @@ def run_training(
     store = store or Store(settings.store.path, settings.store.deadline)
     with store.session() as session:
         _reconcile_since_last_model(settings, session, cluster)
+        _prepare_traces(settings, session, cluster)
         config = training_config(settings)
         if step := session.read(lambda con: imported_pods.read_usage_step(con, cluster)):
             config = replace(config, usage_step=step)
@@ -80,6 +85,19 @@ def _reconcile_since_last_model(settings: Settings, store: Store, cluster: str) 
             reconcile_action_pods(store, sources, since)
 
 
+def _prepare_traces(settings: Settings, store: Store, cluster: str) -> None:
+    """Store the setting ``traces.complete``, and let the history follow the functions whose names have changed."""
+    is_complete = any(each.name == cluster and each.traces and each.traces.complete for each in settings.clusters)
+    if is_complete != store.read(partial(sampling.is_declared_complete, cluster=cluster)):
+        store.write(partial(sampling.declare_complete, cluster=cluster, is_complete=is_complete))
+    if renames := store.read(partial(function_renames.decide_renames, cluster=cluster)):
+        if changed := {former: new for former, new in renames.items() if new != former}:
+            with slices.write_lock(store):  # This is repeated if a crash prevents the transaction below.
+                slices.rename_functions(store, cluster, changed)
+            Checkpoints(store, cluster).delete()
+        store.write(partial(function_renames.apply_renames, cluster=cluster, renames=renames))
+
+
 def choose_engine(spark_master: str | None) -> Engine:
     """Return the engine for the URL of a Spark master, or the local engine if there is none."""
     return SparkEngine(spark_master) if spark_master else LocalEngine()
@@ -91,7 +109,7 @@ def training_config(settings: Settings) -> TrainingConfig:
         snapshot_path=settings.store.snapshot,
         code_version=code_version(),
         period=settings.learn.period,
-        max_activations=settings.learn.activations,
+        max_activations=limit_slice_rows(settings.store, settings.learn.activations),
         clock_skew=settings.learn.skew,
         usage_step=settings.schedule.step,
         min_overlaps=settings.learn.min_overlaps,

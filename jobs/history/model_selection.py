@@ -9,8 +9,8 @@ from typing import Any
 from duckdb import DuckDBPyConnection
 
 from featurestore.records.verdicts import PairStatus
-from featurestore.store.database import Store
-from featurestore.store.profile_history import record_profiles
+from featurestore.store.engine.database import Store
+from featurestore.store.tables.profile_history import record_profiles
 from interference.registry import models
 from interference.registry.models import Model
 from jobs.config import Settings

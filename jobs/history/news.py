@@ -12,8 +12,9 @@ from featurestore.records.findings import Findings
 from featurestore.records.incidents import Incident
 from featurestore.records.memory import Memory
 from featurestore.records.proofs import ChangeKind, FixVerdict
-from featurestore.store import incident_queries, loss_queries, memory_tables, window_queries
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import window_queries
+from featurestore.store.tables import incident_queries, loss_queries, memory_tables
 from pipeline.records import Period
 
 #: A report is made again after this time in any case.

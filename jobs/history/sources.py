@@ -7,8 +7,9 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 
-from featurestore.store import action_pods, collected_windows, queries, traces
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import collected_windows, queries
+from featurestore.store.writes import action_pods, traces
 from jobs.config import (
     ClusterSettings,
     KubernetesSettings,
@@ -32,7 +33,7 @@ from pipeline.collectors import (
 from pipeline.collectors.windows.provenance import NodeSeriesFilter, list_trusted_namespaces
 from pipeline.errors import SourceError
 from pipeline.function_names import FunctionIndex
-from pipeline.importers.trace_batches import collect_directory
+from pipeline.importers.traces.batches import collect_directory, collect_spool
 from pipeline.records import Batch, Period
 from pipeline.source_interfaces import ListObjects
 
@@ -126,7 +127,10 @@ def configured_sources(settings: Settings, cluster: ClusterSettings, store: Stor
     if cluster.kubernetes is not None and cluster.invoker_namespace:
         logs = partial(_invoker_log_source, cluster.kubernetes, cluster.invoker_namespace, settings.schedule.overlap)
         yield CollectedSource("invoker-logs", "", _LOG_SLICE, logs)
-    if cluster.traces is not None:
+    if cluster.receives_traces:
+        spool = settings.store.get_trace_spool(cluster.name)
+        yield CollectedSource("traces", "received", None, partial(_received_trace_source, spool))
+    if cluster.traces is not None and cluster.traces.directory is not None:
         yield CollectedSource(
             "traces", "", None, partial(_trace_source, cluster.traces.directory, store, cluster.name)
         )
@@ -192,6 +196,12 @@ def _trace_source(directory: Path, store: Store, cluster: str) -> Iterator[Colle
     positions = store.read(lambda con: traces.read_positions(con, cluster))
     # Files are dated by the real clock, whatever `schedule.as_of` says.
     with closing(collect_directory(directory, positions, datetime.now(UTC))) as batches:
+        yield lambda window, spool: next(batches)
+
+
+@contextmanager
+def _received_trace_source(directory: Path) -> Iterator[Collector]:
+    with closing(collect_spool(directory, datetime.now(UTC))) as batches:
         yield lambda window, spool: next(batches)
 
 

@@ -1,6 +1,7 @@
 """``colocate sql`` and ``colocate export duckdb``, which work on a copy of the views for analysts."""
 
 import json
+import os
 import re
 import tempfile
 from collections import defaultdict
@@ -12,10 +13,12 @@ from typing import Any, Final
 import duckdb
 from duckdb import DuckDBPyConnection, DuckDBPyRelation
 
-from featurestore.store import analyst_views, recovery
-from featurestore.store.analyst_views import HISTORIES, VIEW_NAMES, VIEWS
-from featurestore.store.database import Store
-from featurestore.store.time_ranges import ALL_TIME
+from featurestore.store.engine import recovery
+from featurestore.store.engine.database import Store
+from featurestore.store.engine.time_ranges import ALL_TIME
+from featurestore.store.views import analyst_views
+from featurestore.store.views.analyst_views import HISTORIES, VIEW_NAMES, VIEWS
+from jobs.history import export_marks
 from pipeline.errors import BadInput
 from pipeline.records import Period
 
@@ -58,21 +61,24 @@ def export_duckdb(store: Store, path: Path, span: Period = ALL_TIME) -> dict[str
     Raises:
         BadInput: If there is no store, or the file is no earlier export, has unsaved changes or cannot be written.
     """
-    if path.resolve() == store.path.resolve():
-        raise BadInput(f"{path}: is the store itself; choose another name")
-    if recovery.log_path(path).exists():  # DuckDB would apply that log to the new file.
-        raise BadInput(f"{path}: has unsaved changes; close the connection that made them, or choose another name")
     try:
-        with tempfile.TemporaryDirectory(prefix=".export-", dir=path.parent) as directory:
-            temporary = Path(directory, "views.duckdb").absolute()
+        target = Path(os.path.realpath(path))  # A link stays, and leads to the new file.
+        if target == store.path.resolve():
+            raise BadInput(f"{path}: is the store itself; choose another name")
+        state = _read_state(path, target)
+        with tempfile.TemporaryDirectory(prefix=".export-", dir=target.parent) as directory:
+            temporary = Path(directory, "views.duckdb")
             with _open_copy(store, str(temporary)) as con:
-                if path.exists() and not _is_export(con, path):
-                    raise BadInput(f"{path}: exists, and holds more than an export of the views; choose another name")
+                if state and not export_marks.is_unchanged_export(con, target, temporary.parent):
+                    raise BadInput(f"{path}: exists, and is no export or has been changed; choose another name")
                 _create_sql_tables(store, con)
                 _create_computed_tables(store, con)
                 counts = {name: _copy_rows(store, name, con, span) for name in VIEW_NAMES}
+                export_marks.mark_tables(con, "copy")
                 con.execute("CHECKPOINT copy")
-            temporary.replace(path)
+            if _read_state(path, target) != state:
+                raise BadInput(f"{path}: another program wrote to it during the export; try again")
+            temporary.replace(target)
     except OSError as error:
         raise BadInput(f"{path}: cannot be written: {error.strerror}") from None
     except duckdb.Error as error:
@@ -80,19 +86,15 @@ def export_duckdb(store: Store, path: Path, span: Period = ALL_TIME) -> dict[str
     return counts
 
 
-def _is_export(con: DuckDBPyConnection, path: Path) -> bool:
-    """Return whether a file has only tables that an export writes. One that an analyst has locked is taken to."""
-    if not path.is_file() or not path.stat().st_size:
-        return path.is_file()
+def _read_state(name: Path, target: Path) -> tuple[int, int, int] | None:
+    """Return values that change whenever a database file does, or None if it does not exist."""
+    if recovery.log_path(target).exists():  # DuckDB would apply that log to the new file.
+        raise BadInput(f"{name}: has unsaved changes; close the connection that made them, or choose another name")
     try:
-        con.execute("ATTACH ? AS earlier (READ_ONLY, TYPE duckdb)", [str(path.absolute())])
-    except duckdb.Error as error:
-        return recovery.is_locked(error)
-    tables = con.execute(
-        "SELECT table_name FROM information_schema.tables WHERE table_catalog = 'earlier'"
-    ).fetchall()
-    con.execute("DETACH earlier")
-    return all(name in VIEW_NAMES for (name,) in tables)
+        status = target.stat()
+    except FileNotFoundError:
+        return None
+    return status.st_ino, status.st_size, status.st_mtime_ns
 
 
 @contextmanager
@@ -157,7 +159,7 @@ def _create_sql_tables(store: Store, con: DuckDBPyConnection) -> None:
 
 
 def _create_computed_tables(store: Store, con: DuckDBPyConnection) -> None:
-    from featurestore.store import view_reader
+    from featurestore.store.views import view_reader
 
     for name in VIEW_NAMES:
         if name not in VIEWS:
@@ -181,7 +183,7 @@ def _copy_rows(
             for part in analyst_views.list_parts(store.through(con), name, cluster, span):
                 _execute(store, con, statement, cluster, part.since, part.until)
     else:
-        from featurestore.store import view_reader
+        from featurestore.store.views import view_reader
 
         for cluster in analyst_views.list_clusters(store, name):
             for rows in view_reader.read_history(store, name, cluster, span):

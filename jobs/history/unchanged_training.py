@@ -17,10 +17,11 @@ from typing import Final
 
 from duckdb import DuckDBPyConnection
 
-from featurestore.store import queries, training_data
-from featurestore.store.activation_pods import count_cold_starts_and_pods, count_unmatched_pods
-from featurestore.store.database import Store
-from featurestore.store.table_digests import digest_tables, select_inputs
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import training_data
+from featurestore.store.reads.table_digests import digest_tables, select_inputs
+from featurestore.store.tables import queries
+from featurestore.store.tables.activation_pods import count_cold_starts_and_pods, count_unmatched_pods
 from interference.registry import models
 from interference.registry.models import Model
 from interference.registry.snapshot_builder import publish_snapshot

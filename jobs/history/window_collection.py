@@ -13,8 +13,10 @@ import pyarrow.compute as pc
 import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.store import collected_windows, gaps, incident_queries, ingest, queries, window_queries
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import window_queries
+from featurestore.store.tables import collected_windows, incident_queries, queries
+from featurestore.store.writes import gaps, ingest
 from interference.registry.models import needs_early_fit
 from interference.registry.snapshot_builder import publish_snapshot
 from jobs.config import ClusterSettings, PrometheusSettings, Settings
@@ -43,8 +45,8 @@ from pipeline.collectors.windows.survey import (
 from pipeline.errors import ColocationError, PermanentError, SourceError
 from pipeline.formats import format_minute
 from pipeline.function_names import FunctionIndex
-from pipeline.inventory import TRUST_SETTING, Inventory, take_inventory
-from pipeline.promql import build_selector
+from pipeline.monitoring.inventory import TRUST_SETTING, Inventory, take_inventory
+from pipeline.monitoring.promql import build_selector
 from pipeline.records import Batch, Gap, NodeAddress, Period, Rejection
 from pipeline.schemas import WINDOWS, WORKLOADS
 from pipeline.source_interfaces import MetricsSource

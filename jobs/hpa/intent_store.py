@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from featurestore.store import control_store
-from featurestore.store.control_store import ControlStore, TreeItem
+from featurestore.store.engine import control_store
+from featurestore.store.engine.control_store import ControlStore, TreeItem
 from jobs.runtime.periodic import PeriodicTask
 from pipeline.errors import BadInput
 from rules.hpa import model

@@ -11,7 +11,7 @@ from rules.regions.model import State
 from rules.view.policy_settings import MODES
 
 Dominant = Literal["cpu", "memory", "network", "disk", "mixed", "none"]
-Outcome = Literal["patched", "unchanged", "skipped"]
+Outcome = Literal["patched", "held_out", "unchanged", "skipped"]
 
 #: Valid values, by parameter name.
 ENUM_PARAMETERS: Final[Mapping[str, tuple[str, ...]]] = {

@@ -54,15 +54,23 @@ def bind_socket(settings: ServeSettings) -> socket.socket:
         BadInput: If the settings are invalid or the address is not available.
     """
     check_listen_settings(settings)
-    port = listen_port(settings)
+    return _bind(settings, listen_port(settings), "serve.port")
+
+
+def bind_traces_socket(settings: ServeSettings) -> socket.socket:
+    """Open the socket for OTLP/HTTP, on the same address as `bind_socket`. Raises `BadInput`."""
+    return _bind(settings, settings.traces_port, "serve.traces_port")
+
+
+def _bind(settings: ServeSettings, port: int, setting: str) -> socket.socket:
     host = settings.host or ("" if requires_authentication(settings) else "127.0.0.1")
     try:
         return open_socket(host, port)
     except OSError as error:
         address = f"{host or '*'}:{port}"
         if error.errno == errno.EADDRINUSE:
-            raise BadInput(f"serve.port: {address} is in use by another program; set another port") from None
-        raise BadInput(f"serve.host, serve.port: cannot listen on {address}: {error.strerror or error}") from None
+            raise BadInput(f"{setting}: {address} is in use by another program; set another port") from None
+        raise BadInput(f"serve.host, {setting}: cannot listen on {address}: {error.strerror or error}") from None
 
 
 def open_socket(host: str, port: int) -> socket.socket:

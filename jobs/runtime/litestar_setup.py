@@ -9,7 +9,7 @@ Route decorators may carry these options, which Litestar stores in the handler's
 - ``body_types``: the types that the OpenAPI document lists for the request body.
 - ``response_type``: the type that it lists for a JSON response that is built from dictionaries.
 - ``accepts_yaml``: the OpenAPI document also lists ``application/yaml`` for the body.
-- ``problems``: the error statuses that the OpenAPI document lists for this route in particular.
+- ``problems``: the error statuses that the OpenAPI document lists for this route in particular, or their meanings.
 """
 
 import math

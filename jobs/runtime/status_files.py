@@ -9,7 +9,7 @@ import msgspec
 import pyarrow as pa
 
 from featurestore.snapshot import TABLES, Snapshot
-from featurestore.store.gaps import GapSummary
+from featurestore.store.writes.gaps import GapSummary
 from pipeline.file_io import atomic_write
 
 #: File names in the supervisor's shared directory.
@@ -110,6 +110,13 @@ class WriterStatus(msgspec.Struct):
     waiting: int = 0
 
 
+class RunCapacity(msgspec.Struct, frozen=True):
+    """The seconds of runs that fit into ``store.max_size``, and those that ``store.retention`` asks for."""
+
+    seconds: float
+    retention_s: float
+
+
 class SupervisorStatus(msgspec.Struct):
     """The content of the supervisor's status file: scheduled jobs, data sources, watches and counters.
 
@@ -128,6 +135,7 @@ class SupervisorStatus(msgspec.Struct):
     damaged_files: dict[str, int] = msgspec.field(default_factory=dict)
     unusable_files: list[str] = msgspec.field(default_factory=list)
     disk_free_ratio: float | None = None
+    run_capacity: RunCapacity | None = None
     gaps: list[GapSummary] = msgspec.field(default_factory=list)
 
 

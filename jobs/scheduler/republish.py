@@ -12,7 +12,7 @@ from pathlib import Path
 
 import structlog
 
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.registry import snapshot_builder, snapshot_file
 from interference.registry.snapshot_builder import write_snapshot_file
 from jobs.config import Settings, load_settings

@@ -32,7 +32,7 @@ _MISFIRE_GRACE_TIME = timedelta(hours=1)
 
 #: What every collection needs. The modules of training would double the memory, and it runs rarely.
 _COLLECTION_IMPORTS = (
-    "colocation_advisor.cli.collect",
+    "colocation_advisor.cli.commands.collect",
     qualify_module("jobs.history.collect"),
     qualify_module("jobs.trial.guardrail"),
     qualify_module("pipeline.clients.kubeconfig"),
@@ -185,7 +185,7 @@ def plan_jobs(settings: Settings, config_path: Path | None) -> list[ScheduledJob
         intervals["activations"] = schedule.collect
     if any(cluster.invoker_namespace for cluster in settings.clusters):
         intervals["invoker-logs"] = min(schedule.collect, timedelta(minutes=1))  # the kubelet rotates logs
-    if any(cluster.traces is not None for cluster in settings.clusters):
+    if any(cluster.collects_traces for cluster in settings.clusters):
         intervals["traces"] = schedule.collect
     if not intervals:
         return []

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from threading import Lock
 
-from featurestore.store.gaps import GapSummary
+from featurestore.store.writes.gaps import GapSummary
 from jobs.runtime import status_files
 from jobs.scheduler.processes import ExitStatus
 
@@ -97,6 +97,12 @@ class StatusWriter:
         """Update the share of the store's disk that is free."""
         with self._lock:
             self._status.disk_free_ratio = ratio
+            self._write()
+
+    def set_run_capacity(self, capacity: status_files.RunCapacity | None) -> None:
+        """Update how many runs fit into the store."""
+        with self._lock:
+            self._status.run_capacity = capacity
             self._write()
 
     def set_watches(self, watches: list[status_files.WatchStatus]) -> None:

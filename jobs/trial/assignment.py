@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from featurestore.records.trials import Arm, Enrolment, Trial
-from featurestore.store.control_store import ControlStore
+from featurestore.store.engine.control_store import ControlStore
 from jobs.runtime.periodic import FileSignature, file_signature
 from jobs.trial.trial_store import StoredTrial, list_trials
 from pipeline.errors import ColocationError

@@ -7,7 +7,7 @@ import msgspec
 import structlog
 
 from featurestore.records.trials import ENROLMENT_LABEL, Trial
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.trial.enrolments import ListedPod, record_listed_pods
 from jobs.config import KubernetesSettings, client_factories
 from pipeline.clients import api_paths

@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 from featurestore.records.trials import Trial
 from featurestore.records.verdicts import Verdict
 from featurestore.snapshot import Snapshot, iter_rows
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.registry.snapshot_builder import load_or_upgrade_snapshot
 from jobs.config import Settings
 from jobs.config.client_factories import build_policy

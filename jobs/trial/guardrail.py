@@ -17,10 +17,10 @@ import structlog
 from msgspec import structs
 
 from featurestore.records.trials import HARMFUL_VERDICTS, Trial, TrialResult, TrialStatus
-from featurestore.store import decision_spool
-from featurestore.store.control_store import ControlStore
-from featurestore.store.database import Store
-from featurestore.store.decisions import MAX_SCHEDULING_DELAY
+from featurestore.store.engine.control_store import ControlStore
+from featurestore.store.engine.database import Store
+from featurestore.store.tables.decisions import MAX_SCHEDULING_DELAY
+from featurestore.store.writes import decision_spool
 from interference.trial.enrolments import move_namespace
 from jobs.config import KubernetesSettings, Settings, client_factories
 from jobs.trial import trial_store

@@ -12,7 +12,7 @@ from typing import Final
 from msgspec import structs
 
 from featurestore.records.trials import DEFAULT_HOLDOUT_SHARE, Design, Trial, TrialStatus
-from featurestore.store.control_store import ControlStore
+from featurestore.store.engine.control_store import ControlStore
 from jobs.config import Settings
 from jobs.trial import trial_store
 from jobs.trial.assignment import period_number
@@ -172,7 +172,7 @@ def _open_for_writing(settings: Settings) -> ControlStore:
 def _choose_design(settings: Settings, holdout: Trial) -> Trial:
     """Turn a hold-out into a switchback if the stored pods of its scope are short-lived."""
     # This needs numerical libraries, which take long to load.
-    from featurestore.store.database import Store
+    from featurestore.store.engine.database import Store
     from interference.trial.design import choose_design
 
     if not settings.store.path.exists():

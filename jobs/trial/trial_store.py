@@ -12,8 +12,8 @@ from typing import Final
 import msgspec
 
 from featurestore.records.trials import EarlierTrial, Trial, TrialResult, TrialStatus
-from featurestore.store import control_store
-from featurestore.store.control_store import ControlStore
+from featurestore.store.engine import control_store
+from featurestore.store.engine.control_store import ControlStore
 
 _TRIAL_KIND: Final = "trial"
 _RESULT_KIND: Final = "trial-result"

@@ -14,10 +14,10 @@ import msgspec
 import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.store import queries
-from featurestore.store.action_pods import read_function_index
-from featurestore.store.database import Store
-from featurestore.store.ingest import ingest
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import queries
+from featurestore.store.writes.action_pods import read_function_index
+from featurestore.store.writes.ingest import ingest
 from jobs.config import ClusterSettings, KubernetesSettings, StoreSettings, client_factories
 from jobs.runtime.periodic import PeriodicTask
 from jobs.runtime.status_files import WatchStatus

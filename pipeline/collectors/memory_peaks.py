@@ -5,7 +5,7 @@ import math
 import pyarrow as pa
 
 from pipeline.collectors.windows.survey import MEMORY
-from pipeline.promql import build_selector, quote_string
+from pipeline.monitoring.promql import build_selector, quote_string
 from pipeline.records import Period
 from pipeline.source_interfaces import MetricsSource
 from pipeline.workload_names import WorkloadName

@@ -4,8 +4,8 @@ import math
 from typing import Final
 
 from pipeline.collectors.windows.survey import THROTTLING
+from pipeline.monitoring.promql import build_selector, quote_string
 from pipeline.objects.cluster_state import Throttling
-from pipeline.promql import build_selector, quote_string
 from pipeline.records import Period
 from pipeline.source_interfaces import MetricsSource
 from pipeline.workload_names import WorkloadName

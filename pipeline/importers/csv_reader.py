@@ -5,10 +5,10 @@ The rows have no say in the dialect. A detection from them, such as DuckDB's, ta
 
 import csv
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from io import StringIO
-from itertools import islice, product
+from itertools import batched, islice, product
 from pathlib import Path
 from typing import Final
 
@@ -26,13 +26,14 @@ _MAX_ROW_BYTES: Final = 1 << 20
 _MAX_HEADER_LINE: Final = 50
 #: Only this many characters are searched for the header.
 _MAX_HEAD_CHARS: Final = 1 << 20
+_ROWS_PER_BATCH: Final = 1_000
 _SEPARATORS: Final = ",\t;|"
 _QUOTES: Final = "\"'"
 
 
 @dataclass(frozen=True, slots=True)
 class CsvFile:
-    """A CSV file, with its column names and the header's last line. `is_padded` if quotes follow a space."""
+    """A CSV file, with its column names and the header's last line. `is_padded` if spaces follow separators."""
 
     file: Path
     separator: str
@@ -41,11 +42,26 @@ class CsvFile:
     names: list[str]
     header_line: int
 
-    def read(self) -> pa.Table:
-        """Return the rows that have a value. Raises `BadInput` for a malformed row."""
+    def read(self, max_rows: int) -> Iterator[pa.Table]:
+        """Yield the rows that have a value, in at least one table of up to about `max_rows` rows.
+
+        Raises:
+            BadInput: For a malformed row.
+        """
+        schema = pa.schema((name, pa.string()) for name in self.names)
+        batches = self._read_padded(schema) if self.is_padded else self._read_plain(schema)
+        for table in gather_batches(batches, schema, max_rows):
+            if any("\n" in text or "\r" in text for text in table.columns[-1][-1:].to_pylist()):
+                self._check_rows()  # An unclosed quote in the last column swallows all later rows.
+            yield _drop_blank_rows(table.combine_chunks() if self.is_padded else table)
+
+    def _check_rows(self) -> int:
+        """Return the number of rows, or raise `BadInput` for the first malformed one."""
+        return sum(1 for _ in self._parse_rows(strict=True))
+
+    def _read_plain(self, schema: pa.Schema) -> Iterator[pa.RecordBatch]:
         with self.file.open("rb") as content:
             encoding = json.detect_encoding(content.read(4))
-        schema = pa.schema((name, pa.string()) for name in self.names)
         layout = pa.csv.ReadOptions(
             use_threads=False, skip_rows=self.header_line, column_names=self.names, encoding=encoding
         )
@@ -57,34 +73,37 @@ class CsvFile:
         )
         try:
             # Given a path, Arrow would infer compression from a suffix such as .gz.
-            table = pa.csv.read_csv(
+            yield from pa.csv.open_csv(
                 pa.OSFile(str(self.file)), layout, syntax, pa.csv.ConvertOptions(column_types=schema)
             )
         except (pa.ArrowException, UnicodeError) as error:  # Arrow names no line, and rejects a header without rows.
-            if list(self._check_rows(strict=True)):
+            if self._check_rows():
                 raise BadInput(f"{self.file}: {str(error).splitlines()[0]}") from None
-            return schema.empty_table()
-        if any("\n" in text or "\r" in text for text in table.columns[-1][-1:].to_pylist()):
-            list(self._check_rows(strict=True))  # An unclosed quote in the last column swallows all later rows.
-        if self.is_padded:  # Arrow keeps a quote that follows a space.
-            table = pa.table([pc.utf8_trim(column, f" {self.quote}") for column in table.columns], self.names)
-        return _drop_blank_rows(table)
+
+    def _read_padded(self, schema: pa.Schema) -> Iterator[pa.RecordBatch]:
+        """Arrow takes a quote that follows a space for text, so the standard library parses these rows."""
+        rows = (values for _, values in self._parse_rows(strict=False))
+        for batch in batched(rows, _ROWS_PER_BATCH, strict=False):
+            yield pa.record_batch(list(zip(*batch, strict=True)), schema=schema)
 
     def locate_row(self, row: int) -> str:
         """Return the line on which the row with a zero-based index begins, such as ``line 3``."""
-        return f"line {next(islice(self._check_rows(strict=False), row, None))}"
+        line, _ = next(islice(self._parse_rows(strict=False), row, None))
+        return f"line {line}"
 
-    def _check_rows(self, *, strict: bool) -> Iterator[int]:
-        """Yield the first line of each row that is not blank, or raise `BadInput`. Only errors need this."""
+    def _parse_rows(self, *, strict: bool) -> Iterator[tuple[int, list[str]]]:
+        """Yield the first line and the values of each row that is not blank, or raise `BadInput`."""
         line = self.header_line + 1
         with open_text(self.file) as text:
             lines = islice(text, self.header_line, None)
-            rows = csv.reader(lines, delimiter=self.separator, quotechar=self.quote, strict=strict)
+            rows = csv.reader(
+                lines, delimiter=self.separator, quotechar=self.quote, skipinitialspace=self.is_padded, strict=strict
+            )
             try:
                 for values in rows:
                     if any(map(str.strip, values)):
                         self._check_row(line, values)
-                        yield line
+                        yield line, values
                     line = self.header_line + rows.line_num + 1
             except csv.Error:
                 raise BadInput(f"{self.file}, line {line}: unclosed quote") from None
@@ -97,6 +116,20 @@ class CsvFile:
         if len(values) != len(self.names):
             count = count_noun(len(values), "value")
             raise BadInput(f"{where}: {count}, but the header has {len(self.names)} columns: {row[:100]!r}")
+
+
+def gather_batches(batches: Iterable[pa.RecordBatch], schema: pa.Schema, max_rows: int) -> Iterator[pa.Table]:
+    """Join batches into tables. A table takes no further batch once it has `max_rows` rows. The last may be empty."""
+    pending: list[pa.RecordBatch] = []
+    n_rows = 0
+    for batch in batches:
+        if n_rows >= max_rows:
+            yield pa.Table.from_batches(pending, schema)
+            pending = []
+            n_rows = 0
+        pending.append(batch)
+        n_rows += len(batch)
+    yield pa.Table.from_batches(pending, schema)
 
 
 def open_csv(file: Path, count_known: Callable[[list[str]], int]) -> CsvFile:
@@ -129,7 +162,7 @@ def _parse_row(file: Path, lines: list[str], start: int, separator: str, quote: 
     """Read the row that begins at a zero-based line as if it were the header."""
     rows = csv.reader(lines[start:], delimiter=separator, quotechar=quote, skipinitialspace=True)
     names = [" ".join(name.split()) for name in next(rows)]
-    is_padded = f"{separator} " in lines[start] and any(f"{separator} {quote}" in line for line in lines[start:])
+    is_padded = f"{separator} " in lines[start] or any(f"{separator} {quote}" in line for line in lines[start:])
     return CsvFile(file, separator, quote, is_padded, names, start + rows.line_num)
 
 

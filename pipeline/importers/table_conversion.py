@@ -17,12 +17,25 @@ import pyarrow.compute as pc
 from pipeline.errors import BadInput
 from pipeline.hive_partitions import parse_partition
 from pipeline.importers import value_spellings
-from pipeline.importers.table_reader import Bools, RawTable, read_table
+from pipeline.importers.sanity_checks import ActivationSummary
+from pipeline.importers.table_reader import Bools, RawTable, read_parts, read_table, require_columns
+from pipeline.importers.table_spool import TableSpool
 from pipeline.objects.workloads import group_run_names
-from pipeline.schemas import ACTIVATIONS, IMPORTED_UID_PREFIX, INTERFERENCE_CLASSES, PLACEMENTS, PROFILES, make_schema
+from pipeline.schemas import (
+    ACTIVATIONS,
+    IMPORTED_UID_PREFIX,
+    INTERFERENCE_CLASSES,
+    PLACEMENTS,
+    PROFILES,
+    RUN_DETAILS,
+    make_schema,
+)
 
 #: A validated table, and the names of the file's columns that were ignored.
 ImportedTable = tuple[pa.Table, tuple[str, ...]]
+
+#: A file of activations is validated in parts of about this many rows.
+ROWS_PER_PART = 131_072
 
 _TIME = pa.timestamp("us", tz="UTC")
 #: A time in exponent notation needs nine digits to tell minutes apart. Spreadsheets keep six, as in 1.7676E+12.
@@ -42,17 +55,42 @@ _MAX_EPOCH_MS = 253_402_300_799_999
 _OUT_OF_RANGE = "is outside the years 1 to 9999"
 
 
-def read_activations(file: Path) -> ImportedTable:
-    """Read a file of activations.
+def read_activations(file: Path, spool: TableSpool) -> tuple[ActivationSummary, tuple[str, ...]]:
+    """Add a file's activations to a spool. Return their summary, and the names of the columns that were ignored.
 
     The columns activation_id, function, start and end are required, but an end may be empty. A missing status
     means success, and the kind ``sequence`` marks a composite. Without a node column, the node is taken from a
     ``node=...`` directory in the path, as written by an export.
     """
-    raw = add_partition_node(read_table(file, ACTIVATIONS, required=("activation_id", "function", "start", "end")))
+    n_earlier = len(spool)
+    relative_times = set[str]()
+    while True:
+        summary = ActivationSummary()
+        for raw in read_parts(file, ACTIVATIONS, ("activation_id", "function", "start", "end"), ROWS_PER_PART):
+            n_relative = len(relative_times)
+            rows, ignored = _convert_part(add_partition_node(replace(raw, relative_times=relative_times)))
+            if raw.first_row and len(relative_times) > n_relative:
+                break  # The times of the earlier parts may have been read in another unit.
+            summary.add(rows)
+            spool.append(rows)
+        else:
+            return summary, ignored
+        spool.truncate(n_earlier)
+
+
+def _convert_part(raw: RawTable) -> ImportedTable:
     # An export says which nodes came from invoker logs. Once imported, they count like any other recorded node.
     ignored = tuple(name for name in unknown_columns(raw, ACTIVATIONS) if name != "logged")
-    return raw.convert(convert_activations), ignored
+    rows = raw.convert(convert_activations)
+    # In another table, a column such as weight may mean anything.
+    is_export = not raw.is_csv and set(RUN_DETAILS.names) <= set(ignored)
+    for field in RUN_DETAILS:
+        try:
+            values = raw.table[field.name].cast(field.type) if is_export else pa.nulls(len(rows), field.type)
+        except pa.ArrowException:
+            raise BadInput(f"{raw.file}: column {field.name}: must have the type {field.type}") from None
+        rows = rows.append_column(field, values)
+    return rows, tuple(name for name in ignored if not (is_export and name in RUN_DETAILS.names))
 
 
 def convert_activations(raw: RawTable) -> pa.Table:
@@ -78,12 +116,26 @@ PLACEMENT_FILE = make_schema(
     node_type=pa.string(),
     trial_enrolment=pa.string(),
 )
+#: The columns by which the placements of a Parquet export are recognised.
+_EXPORTED_PLACEMENTS = ("uid", "namespace", "pod", "node", "function", "workload", "started", "ended")
 
 
 def read_placements(file: Path) -> ImportedTable:
     """Read a file that says on which node each pod ran and when. An empty end means that the pod is still running."""
-    raw = read_table(file, PLACEMENT_FILE, required=("pod", "node", "workload", "start"))
+    raw = add_partition_node(read_table(file, PLACEMENT_FILE, required=()))
+    if not raw.is_csv and set(_EXPORTED_PLACEMENTS) <= set(raw.table.column_names):
+        raw = replace(raw, table=_translate_exported_placements(raw.table))
+    require_columns(file, raw.table.column_names, ("pod", "node", "workload", "start"))
     return raw.convert(_convert_placements), unknown_columns(raw, PLACEMENT_FILE)
+
+
+def _translate_exported_placements(rows: pa.Table) -> pa.Table:
+    """Name each pod as its windows do, and its workload as its activations do."""
+    namespace, pod = (rows[name].cast(pa.string()) for name in ("namespace", "pod"))
+    pod = pc.if_else(pc.equal(namespace, ""), pod, pc.binary_join_element_wise(namespace, pod, "/"))
+    workload = pc.coalesce(rows["function"].cast(pa.string()), rows["workload"].cast(pa.string()), pod)
+    times = {"start": rows["started"], "end": rows["ended"]}
+    return pa.table({"pod": pod, "node": rows["node"], "workload": workload, **times})
 
 
 def _convert_placements(raw: RawTable) -> pa.Table:
@@ -305,7 +357,9 @@ def _from_epoch(raw: RawTable, name: str, column: pa.ChunkedArray) -> pa.Array:
     is_serial = is_day & (values != np.floor(values)) & (is_day | is_missing).all()
     raw.reject_rows(name, is_serial | is_within(_COMPACT_DATES), f"is a date without a time zone; {_TIME_ADVICE}")
     to_microseconds = np.full(len(values), 1e3)
-    if not (values < EPOCH_SECONDS[0]).any():  # Otherwise, these may be milliseconds since the start of a trace.
+    if (values < EPOCH_SECONDS[0]).any():  # These may be milliseconds since the start of a trace.
+        raw.relative_times.add(name)
+    if name not in raw.relative_times:
         for units_per_second in (1.0, 1e6, 1e9):
             to_microseconds[is_within(EPOCH_SECONDS, units_per_second)] = 1e6 / units_per_second
     outside = (values < _MIN_EPOCH_MS) | (values > _MAX_EPOCH_MS * (1e3 / to_microseconds))

@@ -1,8 +1,9 @@
 """Reading of CSV and Parquet files, with errors that point to the first invalid row."""
 
 import re
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import numpy as np
@@ -12,10 +13,12 @@ import pyarrow.compute as pc
 import pyarrow.parquet
 
 from pipeline.errors import BadInput
-from pipeline.importers.csv_reader import open_csv
+from pipeline.importers.csv_reader import gather_batches, open_csv
 from pipeline.importers.value_spellings import find_decimal_mark
 
 Bools = npt.NDArray[np.bool_]
+
+_PARQUET_BUFFER_BYTES = 1 << 20
 
 
 class RowError(Exception):
@@ -28,13 +31,16 @@ class RowError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class RawTable:
-    """The unvalidated contents of a CSV or Parquet file.
+    """The unvalidated contents of a CSV or Parquet file, or of a part of it.
 
     Attributes:
         table: The columns. All columns of a CSV file are strings.
         locate_row: Converts a row index to a location for messages, such as ``line 3``.
         is_csv: Whether the format has no nulls, so that a word such as NULL stands for one in a column of text.
         decimal_mark: A point or a comma, or empty if the file does not show what a number such as 1,200 means.
+        first_row: The number of the file's rows before this part.
+        relative_times: The columns whose numbers have turned out to count from the start of a recording, and not
+            from the epoch. The parts of a file share this set.
     """
 
     file: Path
@@ -42,6 +48,8 @@ class RawTable:
     locate_row: Callable[[int], str]
     is_csv: bool = False
     decimal_mark: str = "."
+    first_row: int = 0
+    relative_times: set[str] = field(default_factory=set)
 
     def convert[T](self, converter: Callable[[RawTable], T]) -> T:
         """Apply a converter that validates the table column by column, and return its result.
@@ -57,7 +65,7 @@ class RawTable:
         except RowError as error:
             if error.row:
                 replace(self, table=self.table.slice(0, error.row)).convert(converter)
-            raise BadInput(f"{self.file}, {self.locate_row(error.row)}: {error}") from None
+            raise BadInput(f"{self.file}, {self.locate_row(self.first_row + error.row)}: {error}") from None
 
     def reject_rows(self, column: str, bad: Bools | pa.ChunkedArray, problem: str) -> None:
         """Raise `RowError` for the first row in which the mask `bad` is true, if any."""
@@ -89,7 +97,13 @@ class RawTable:
 
 
 def read_table(file: Path, schema: pa.Schema, required: tuple[str, ...]) -> RawTable:
-    """Read a CSV or Parquet file, and spell its column names as in `schema`.
+    """Return a whole file as the only part of `read_parts`."""
+    [raw] = read_parts(file, schema, required, sys.maxsize)
+    return raw
+
+
+def read_parts(file: Path, schema: pa.Schema, required: tuple[str, ...], max_rows: int) -> Iterator[RawTable]:
+    """Read a CSV or Parquet file in parts of about `max_rows` rows, and spell its column names as in `schema`.
 
     Raises:
         BadInput: If the file is unreadable or lacks a required column.
@@ -99,11 +113,13 @@ def read_table(file: Path, schema: pa.Schema, required: tuple[str, ...]) -> RawT
             magic = content.read(4)
         if magic == b"PK\x03\x04":
             raise BadInput(f"{file}: is a workbook or a zip archive; save the table as CSV")
-        raw = _read_parquet(file, schema) if magic == b"PAR1" else _read_csv(file, schema)
+        first_row = 0
+        for raw in (_read_parquet if magic == b"PAR1" else _read_csv)(file, schema, max_rows):
+            require_columns(file, raw.table.column_names, required)
+            yield replace(raw, first_row=first_row)
+            first_row += len(raw.table)
     except OSError as error:
         raise BadInput(f"{file}: {error.strerror}") from None
-    require_columns(file, raw.table.column_names, required)
-    return raw
 
 
 def require_columns(where: object, names: Sequence[str], required: Sequence[str]) -> None:
@@ -131,24 +147,26 @@ def _respell(names: Iterable[str], schema: pa.Schema) -> list[str]:
     return [spellings.get(re.sub(r"[-_\s]", "", name.lower()), name) for name in names]
 
 
-def _read_parquet(file: Path, schema: pa.Schema) -> RawTable:
+def _read_parquet(file: Path, schema: pa.Schema, max_rows: int) -> Iterator[RawTable]:
     try:
-        with pa.parquet.ParquetFile(file) as parquet:
-            table = parquet.read()
+        with pa.parquet.ParquetFile(file, buffer_size=_PARQUET_BUFFER_BYTES, pre_buffer=False) as parquet:
             # Spark's default type for times is in UTC, but cannot say so.
-            for name in {column.path for column in parquet.schema if column.physical_type == "INT96"}:
-                if (position := table.schema.get_field_index(name)) >= 0:
-                    table = table.set_column(position, name, table[name].cast(pa.timestamp("ns", tz="UTC")))
+            in_utc = {column.path for column in parquet.schema if column.physical_type == "INT96"}
+            for table in gather_batches(parquet.iter_batches(), parquet.schema_arrow, max_rows):
+                for name in in_utc:
+                    if (position := table.schema.get_field_index(name)) >= 0:
+                        table = table.set_column(position, name, table[name].cast(pa.timestamp("ns", tz="UTC")))
+                table = table.rename_columns(match_columns(file, table.column_names, schema))
+                yield RawTable(file, table, lambda row: f"row {row + 1}")
     except pa.ArrowException, OSError:
         raise BadInput(f"{file}: corrupt Parquet file") from None
-    table = table.rename_columns(match_columns(file, table.column_names, schema))
-    return RawTable(file, table, lambda row: f"row {row + 1}")
 
 
-def _read_csv(file: Path, schema: pa.Schema) -> RawTable:
+def _read_csv(file: Path, schema: pa.Schema, max_rows: int) -> Iterator[RawTable]:
     source = open_csv(file, lambda names: len(set(_respell(names, schema)) & set(schema.names)))
     names = match_columns(f"{file}, line {source.header_line}", source.names, schema)
-    table = replace(source, names=names).read()
-    numeric = [field.name for field in schema if field.type != pa.string()]
-    mark = find_decimal_mark([table[name] for name in numeric if name in names], source.separator)
-    return RawTable(file, table, source.locate_row, is_csv=True, decimal_mark=mark)
+    numeric = [column.name for column in schema if column.type != pa.string() and column.name in names]
+    mark = ""
+    for table in replace(source, names=names).read(max_rows):
+        mark = find_decimal_mark([table[name] for name in numeric], source.separator) or mark
+        yield RawTable(file, table, source.locate_row, is_csv=True, decimal_mark=mark)

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from pipeline.records import Labels, Pod
-from pipeline.workload_names import WorkloadName, respell_kind
+from pipeline.workload_names import UNIDENTIFIED_ACTIONS, WorkloadName, respell_kind, respell_name
 
 KNATIVE_SERVICE_LABEL: Final = "serving.knative.dev/service"
 
@@ -60,6 +60,8 @@ LONG_RUNNING_KINDS: Final = (
 )
 #: The usual kinds of workloads as the API spells them, by their spelling in a workload's name.
 KINDS: Final = {kind.lower(): kind for kind in (*LONG_RUNNING_KINDS, "Job", "CronJob", "Pod")}
+#: The kinds that a short name omits, besides those of batch workloads. Any other might be a function's package.
+_OMITTED_KINDS: Final = frozenset(KINDS) - {"replicationcontroller"} | {STATIC_POD.lower()}
 _MAX_OWNER_DEPTH: Final = 8
 
 #: The kind that owns a ReplicaSet, by the label that holds the hash in the ReplicaSet's name.
@@ -153,6 +155,8 @@ def group_runs(workload: Workload) -> Workload:
 def group_run_names(workload: str) -> str:
     """Apply `respell_kind` to an imported ``namespace/kind/name``, and `group_runs` to a run."""
     parts = WorkloadName.parse(workload)
+    if parts.name == UNIDENTIFIED_ACTIONS:
+        return respell_name(workload)
     if parts.kind and workload.count("/") == 2:
         parts = parts._replace(kind=respell_kind(parts.kind))
         workload = Workload(*parts).key
@@ -163,6 +167,14 @@ def is_batch(workload: str) -> bool:
     """Return whether a name of the form ``namespace/kind/name`` has the kind of work that finishes."""
     kind = WorkloadName.parse(workload).kind
     return kind == "cronjob" or _RUN_KIND.fullmatch(kind) is not None
+
+
+def omit_kind(workload: str) -> str:
+    """Return the short name of a workload, without regard to other workloads of that name."""
+    name = WorkloadName.parse(workload)
+    if name.kind in _OMITTED_KINDS or is_batch(workload):
+        return name.without_kind
+    return workload
 
 
 def read_template_hash(pod: str) -> str:

@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from featurestore.records.finding_parts import Action, Change
+from featurestore.records.actions import Action, Change
 from pipeline.workload_names import WorkloadName
 from remedies.delivery.helm_values import Setting
 from remedies.delivery.managers import Manager, find_manager

@@ -2,19 +2,21 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Final, TypeGuard
 
 from diagnosis.incidents.shortage_wording import SHORTAGE_WORDING
-from diagnosis.problems.titles import advise_on_place, advise_on_service
+from diagnosis.problems.titles import advise_on_part, advise_on_place, advise_on_service
 from diagnosis.proofs.changes import REVISION
 from featurestore.numeric.coincidence import happens_only_during, to_periods
+from featurestore.records.actions import ActionKind
 from featurestore.records.causes import Cause
-from featurestore.records.finding_parts import ActionKind, Fact, FactKind, Replicas
+from featurestore.records.finding_parts import Fact, FactKind, Replicas
 from featurestore.records.findings import (
     Dependency,
     Finding,
     MemoryLimit,
     NodeFinding,
+    NoisyNeighbour,
     OvercommittedNode,
     OwnLoad,
     OwnMemory,
@@ -33,7 +35,9 @@ from pipeline.workload_names import FOREIGN_WORKLOAD
 from remedies.drafts import Draft, Option
 from remedies.model import autoscalers
 from remedies.model.cluster import kind_of
-from remedies.options import drain_node, exit_advice, raise_memory_limit, reserve
+from remedies.options import exit_advice
+from remedies.options.placement import drain_node
+from remedies.options.resources import raise_memory_limit, reserve
 from remedies.state import PlanState, join_names, list_victims, lost_seconds
 
 #: The kind, the title and the reason, by cause.
@@ -75,6 +79,15 @@ _ADVICE: Final = {
         "After its warm-up, the new revision was slower than the old one on comparable nodes at a similar load.",
     ),
 }
+#: The kind and the reason, for the causes that are a part of a request's time.
+_PARTS: Final = {
+    Cause.QUEUE: (ActionKind.RAISE_CONCURRENCY, "Its runs waited before they began, which no placement changes."),
+    Cause.COLD_STARTS: (ActionKind.KEEP_WARM, "It lost more time to cold starts than is usual at that time of day."),
+    Cause.OWN_WORK: (
+        ActionKind.EXAMINE_WORKLOAD,
+        "Each request needed more CPU time, and no neighbour explains that.",
+    ),
+}
 
 
 def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
@@ -88,6 +101,10 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
     if isinstance(worst, Dependency):
         return _advise_on_callee(state, worst, findings)
     findings = [each for each in findings if not isinstance(each, Dependency)]  # Callers have nothing to change.
+    if worst.cause in _PARTS:
+        kind, reason = _PARTS[worst.cause]
+        shares = dict.fromkeys(subjects, 1.0)
+        return Option(kind, advise_on_part(worst, worst.victim), Draft(state), shares, False, reason=reason)
     if isinstance(worst, Unexplained) and (replicas := _read_lost_replicas(worst.fact)):
         return _advise_replicas(state, worst.victim, replicas, dict.fromkeys(subjects, 1.0))
     if isinstance(worst, Unexplained):  # Its callers would get the same advice again.
@@ -111,6 +128,25 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
                 ActionKind.REDUCE_USAGE, title, Draft(state), dict.fromkeys(subjects, 1.0), False, reason=reason
             )
     return _advise_by_cause(state, findings)
+
+
+def is_within_pod(finding: Finding) -> TypeGuard[NoisyNeighbour]:
+    """Return whether runs harm each other within one pod, so that no change of placement or requests helps."""
+    return isinstance(finding, NoisyNeighbour) and finding.within_pod is not None
+
+
+def propose_split(state: PlanState, finding: NoisyNeighbour) -> Option:
+    """Advise to keep the runs apart that harm each other within one pod."""
+    conflict = finding.within_pod
+    assert conflict is not None
+    title = f"Give {finding.victim} more workers or replicas, so that each handles fewer runs at once."
+    if conflict.victims:
+        title = (
+            f"Give {conflict.culprit} workers of its own, or a Deployment of its own, so that it shares no pod with"
+            f" {join_names(conflict.victims)}."
+        )
+    reason = "The runs are slow while they share a pod, so moving the pods does not help."
+    return Option(ActionKind.SPLIT_WORK, title, Draft(state), {finding.subject: 1.0}, False, reason=reason)
 
 
 def _advise_by_cause(state: PlanState, findings: Sequence[Finding]) -> Option:

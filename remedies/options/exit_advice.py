@@ -5,8 +5,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
 
+from featurestore.records.actions import ActionKind
 from featurestore.records.causes import Cause
-from featurestore.records.finding_parts import ActionKind
 from featurestore.records.findings import Finding
 from remedies import edits
 from remedies.drafts import Draft, Option

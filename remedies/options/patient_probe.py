@@ -6,7 +6,7 @@ from functools import partial
 from typing import Final
 
 from featurestore.numeric.coincidence import MARGIN_S
-from featurestore.records.finding_parts import ActionKind
+from featurestore.records.actions import ActionKind
 from featurestore.records.findings import CpuLimit, Dependency, Finding, ServiceSlowdown, SlowRollout
 from featurestore.records.incidents import IncidentVictim, ResourceKind
 from remedies import edits

@@ -14,9 +14,10 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from diagnosis.incidents.shortage_wording import SHORTAGE_WORDING
-from featurestore.records.finding_parts import ActionKind, WorstOccurrence, count_spare_cpus
+from featurestore.records.actions import NO_PATCH, ActionKind
+from featurestore.records.finding_parts import WorstOccurrence, count_spare_cpus
 from featurestore.records.findings import Finding, NoisyNeighbour, Subject
-from featurestore.records.incidents import IncidentConsumer, ResourceKind, SharedResource
+from featurestore.records.incidents import CRASH_LOOP, STARTING, IncidentConsumer, ResourceKind, SharedResource
 from pipeline.formats import count_noun, format_bytes, format_cores, format_duration, format_share, format_two_digits
 from pipeline.objects.workloads import is_batch
 from pipeline.workload_names import WorkloadName
@@ -37,9 +38,10 @@ from remedies.model.pod_cpu import (
 )
 from remedies.model.reservations import MEMORY, STORAGE, format_quantity, round_down_bytes, round_up_bytes
 from remedies.model.schedules import read_interval, read_job_spec
-from remedies.options import overlapping_runs, raise_memory_limit
-from remedies.options.reserve import MARGIN, is_leak
-from remedies.options.restraint_table import NETWORK, RESTRAINTS
+from remedies.options import overlapping_runs
+from remedies.options.resources import raise_memory_limit
+from remedies.options.resources.reserve import MARGIN, is_leak
+from remedies.options.restraint_table import AUTOSCALED_START_FIELDS, NETWORK, RESTRAINTS, START_FIELDS
 from remedies.options.spread_culprit import SpreadProposal, propose_spreading
 from remedies.state import MIN_SHARE, Blocked, PlanState, is_cpu_wait, join_names
 from rules.framework.advice import Json
@@ -96,6 +98,8 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option | None:
         option = _name_own_settings(state, findings)
     elif rereading := raise_memory_limit.find_rereading(findings):
         option = _end_rereading(state, *rereading)
+    elif starting := _find_starts(findings):
+        option = _limit_starts(state, starting, findings)
     elif worst.resource in ("", SharedResource.CPU):
         waiting = list(filter(is_cpu_wait, pairs))
         if pairs and not waiting:
@@ -117,13 +121,14 @@ def propose(state: PlanState, findings: Sequence[Finding]) -> Option | None:
 
 
 def is_defect(state: PlanState, findings: Sequence[Finding]) -> bool:
-    """Return whether the culprit's usage is a fault or our own, so that no other workload should make way for it."""
+    """Return whether the culprit's usage is a fault, a start or our own, so that nobody should make way for it."""
     worst = findings[0]
     if state.is_foreign(worst.subject.aggressor):
         return False
     is_rereading = raise_memory_limit.find_rereading(findings) is not None
     has_piled_up = overlapping_runs.count_runs(state, worst) > 0
-    return is_leak(worst) or has_piled_up or is_rereading or is_advisor(state, worst)
+    is_starting = _find_starts(findings) is not None
+    return is_leak(worst) or has_piled_up or is_rereading or is_starting or is_advisor(state, worst)
 
 
 def harms_any_neighbour(findings: Sequence[Finding]) -> bool:
@@ -170,6 +175,40 @@ def _forbid_overlap(state: PlanState, findings: Sequence[Finding], runs: int) ->
     option = _advise(state, title, {each.subject: 1 - 1 / runs for each in findings}, reason)
     option = replace(option, cost=overlapping_runs.COST, risks=[overlapping_runs.RISK])
     return add_proposal(option, partial(edits.propose_one_run, state, culprit))
+
+
+def _find_starts(findings: Sequence[Finding]) -> NoisyNeighbour | None:
+    """Return the most urgent finding that has incidents, if these were due to the starts of its culprit's pods."""
+    first = next((each for each in findings if isinstance(each, NoisyNeighbour) and each.worst), None)
+    return first if first and first.origin in (STARTING, CRASH_LOOP) else None
+
+
+def _limit_starts(state: PlanState, finding: NoisyNeighbour, findings: Sequence[Finding]) -> Option:
+    """Ask to end a crash loop, or else to start fewer pods at once. A limit would make each start last longer."""
+    assert finding.worst is not None
+    culprit = finding.aggressor
+    pods = finding.worst.culprit.pods
+    shortage = f"{finding.worst.node} ran short of {SharedResource(finding.resource).label}"
+    if finding.origin == CRASH_LOOP:
+        task = "end its crash loop: read the log of its last container with kubectl logs --previous"
+        reason = f"{shortage} when {culprit} started again after an exit."
+        cost = "Nothing but the repair."
+    elif pods > 1:
+        task = f"start fewer pods at once: {_name_start_fields(state, culprit)}"
+        reason = f"{shortage} while {count_noun(pods, 'pod')} of {culprit} ran there. They needed less once started."
+        cost = "Its rollouts or its scaling take longer."
+    else:
+        task = "make the start of its pods lighter, or to request what a start needs"
+        reason = f"{shortage} while a pod of {culprit} started. It needed less afterwards."
+        cost = "A higher request stays reserved after the start."
+    shares = {each.subject: 1.0 for each in findings if each.subject.aggressor == culprit}
+    return replace(_advise(state, f"Ask the owner of {culprit} to {task}.", shares, reason), cost=cost)
+
+
+def _name_start_fields(state: PlanState, culprit: str) -> str:
+    if autoscalers.list_horizontal(state.cluster, culprit):
+        return AUTOSCALED_START_FIELDS
+    return START_FIELDS.get(kind_of(culprit), "roll it out and scale it in smaller steps")
 
 
 def _spread_usage(state: PlanState, finding: NoisyNeighbour, shares: Mapping[Subject, float]) -> Option | None:
@@ -219,9 +258,9 @@ def add_proposal(option: Option, propose: Callable[[], edits.Proposal]) -> Optio
         with ErrorBoundary() as failure:
             change, notes, risks = propose()
     except Blocked as obstacle:
-        return option.with_note(f"No patch is given, because {obstacle}.")
+        return option.with_note(f"{NO_PATCH}, because {obstacle}.")
     if failure.reason:
-        return option.with_note(f"No patch is given, because {failure.reason}.")
+        return option.with_note(f"{NO_PATCH}, because {failure.reason}.")
     draft = replace(option.draft, notes=(*option.draft.notes, *notes))
     option = replace(option, draft=draft, risks=[*option.risks, *risks], proposals=[change])
     if change.patch is None or is_batch(change.target):

@@ -6,7 +6,7 @@
 from typing import Final, NamedTuple
 
 from featurestore.records.incidents import SharedResource
-from pipeline.counted_resources import COUNTED_RESOURCES
+from pipeline.monitoring.counted_resources import COUNTED_RESOURCES
 
 #: Only a fit blames the network, so it is no `SharedResource`.
 NETWORK: Final = "network"
@@ -47,3 +47,14 @@ RESTRAINTS: Final[dict[str, Restraint]] = {
     ),
     **{name: Restraint(row.restraint, row.restraint_cost, row.advice) for name, row in COUNTED_RESOURCES.items()},
 }
+#: The fields that limit how many pods of a kind of workload start at once.
+START_FIELDS: Final = {
+    "Service": "lower its max-scale, or keep pods warm with min-scale",
+    "Deployment": "lower maxSurge and maxUnavailable, and set minReadySeconds to the length of a start",
+    "DaemonSet": "lower maxUnavailable, and set minReadySeconds to the length of a start",
+    "StatefulSet": "use podManagementPolicy: OrderedReady, and set minReadySeconds to the length of a start",
+}
+#: The same for a workload with a HorizontalPodAutoscaler.
+AUTOSCALED_START_FIELDS: Final = (
+    "limit the scaleUp policy of its autoscaler and the maxSurge of its rollouts, or raise minReplicas"
+)

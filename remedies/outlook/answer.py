@@ -7,15 +7,19 @@ from typing import NamedTuple
 import numpy as np
 from msgspec import structs
 
+from featurestore.records.interference_classes import describe_profile
 from featurestore.records.risks import Answer, Outlook, Risk, RiskKind
 from pipeline.formats import format_bytes
 from pipeline.workload_names import may_be_same
 from remedies.outlook.admission import describe_pod_security, list_unchecked_keys, list_unread_objects
 from remedies.outlook.cluster import read_table, with_state, with_tables
+from remedies.outlook.node_risks import name_risk
 from remedies.outlook.replicas import ReplicaPlacement, count_new_nodes, list_obstacles, may_preempt
 from remedies.outlook.turn import Turn
+from remedies.outlook.validity import find_rejection, list_omissions
 from remedies.state import count_nodes, join_names
 from rules.affinity.recommendation_warnings import list_autoscalers
+from rules.plugins.no_history import has_history
 from rules.recommend import RankedNode
 
 
@@ -32,12 +36,15 @@ def judge_turn(turn: Turn, missing_history: str) -> Outlook:
     """Return the outlook without its advice. `missing_history` is a clause on why safety cannot be judged, or ""."""
     placement = turn.placement
     fit = _judge_fit(turn)
-    if doubts := turn.member.doubts:
+    if doubts := [*turn.member.doubts, *list_omissions(turn)]:
         fit = fit._replace(unchecked=[*doubts, *fit.unchecked])
         if fit.fits is not False:
             fit = fit._replace(fits=None, reason=doubts[0])
     risks = turn.risks
     is_crowded_out = fit.fits is False and turn.member.is_transient and _fits_alone(turn)
+    if rejection := find_rejection(turn):
+        fit = fit._replace(fits=False, reason=f"The API server would reject it: {rejection}.")
+        is_crowded_out = False
     if is_crowded_out:
         text = f"Beside the other pods, it may have to wait or fail. {fit.reason}"
         risks = [Risk(RiskKind.CAPACITY, turn.replicas.workload, [], text), *risks]
@@ -70,7 +77,7 @@ def judge_turn(turn: Turn, missing_history: str) -> Outlook:
     is_safe = None
     if risks:
         is_safe = False
-    elif not blind_spot and not placement.pending:
+    elif not blind_spot and not placement.pending and not rejection:
         is_safe = True
     names = turn.cluster.view.nodes.names
     return Outlook(
@@ -80,8 +87,8 @@ def judge_turn(turn: Turn, missing_history: str) -> Outlook:
         fits=fit.fits,
         is_safe=is_safe,
         replicas=placement.wanted,
-        placed=placement.placed,
-        nodes=[names[node] for node in np.flatnonzero(placement.counts).tolist()],
+        placed=0 if rejection else placement.placed,
+        nodes=[] if rejection else [names[node] for node in np.flatnonzero(placement.counts).tolist()],
         new_nodes=fit.new_nodes,
         risks=risks,
         unchecked=unchecked,
@@ -143,6 +150,10 @@ def _find_blind_spot(turn: Turn, missing_history: str) -> str:
         for other in turn.usage.memory_peaks:
             if may_be_same(workload, other):
                 return f"its history may be that of {other!r}; import that history under the workload's full name"
+    if not _is_measured(turn):
+        return "the workload has no history and no imported profile"
+    if conflicts := turn.node_risks.find_predicted_conflicts(turn.placement.most):
+        return f"a class is only predicted: {conflicts[0].text.removesuffix('.')}"
     unmeasured = np.flatnonzero((turn.placement.most > 0) & ~turn.usage.is_measured)
     if len(unmeasured):
         names = join_names(turn.cluster.view.nodes.names[node] for node in unmeasured.tolist())
@@ -150,10 +161,24 @@ def _find_blind_spot(turn: Turn, missing_history: str) -> str:
     return ""
 
 
+def _is_measured(turn: Turn) -> bool:
+    """Return whether the workload has usage, runs, pairs or a class."""
+    identity = turn.member.evaluation.request.identity
+    view = turn.member.evaluation.view
+    if turn.replicas.workload in turn.usage.cpu or has_history(identity.function, view):
+        return True
+    with_usage = view.snapshot.tables["workload_cpu"]["workload"].to_pylist()
+    return identity.name in view.snapshot.profiles or not {identity.name, turn.replicas.workload}.isdisjoint(
+        with_usage
+    )
+
+
 def _list_notes(turn: Turn) -> Iterator[str]:
     identity = turn.member.evaluation.request.identity
     if identity.is_function:
         yield f"The pod runs the function {identity.name}."
+    if profile := turn.node_risks.profile:
+        yield f"Its class is {describe_profile(profile)}."
     has_nodes = len(turn.cluster.view.nodes) > 0
     if turn.replicas.count is None and has_nodes and not turn.placement.wanted:
         yield "The DaemonSet matches no node, so it would run nowhere; check its node selector and its tolerations."
@@ -172,23 +197,15 @@ def _list_notes(turn: Turn) -> Iterator[str]:
 
 
 def describe_nodes(turn: Turn, ranked: Sequence[RankedNode], *, is_stale: bool) -> Iterator[RankedNode]:
-    """Add each node's present capacity, and the risks and open problems for its replicas or else a single one."""
+    """Add each node's present capacity, and the risks for its replicas or else a single one."""
     nodes = turn.member.evaluation.view.nodes
     is_ranked = np.isin(turn.cluster.view.nodes.names, [node.name for node in ranked])
     counts = np.where(is_ranked, np.maximum(turn.placement.most, 1), 0)
-    risks = turn.node_risks.find(counts, with_notes=True)
+    risks = turn.node_risks.find(counts)
     for node in ranked:
         index = nodes.index[node.name]
         resources = [resource for resource in ("cpu", "memory") if resource in nodes.free]
         unrequested = {resource: max(float(nodes.free[resource][index]), 0.0) for resource in resources}
         unused = {} if is_stale else turn.usage.measure_unused(node.name)
-        names = tuple(_name_risk(risk) for risk in risks if node.name in risk.nodes)
+        names = tuple(name_risk(risk) for risk in risks if node.name in risk.nodes)
         yield structs.replace(node, unrequested=unrequested, unused=unused, risks=names)
-
-
-def _name_risk(risk: Risk) -> str:
-    if risk.kind is RiskKind.CULPRIT:
-        return risk.workload
-    if risk.kind is RiskKind.NODE:
-        return "a problem of the node"
-    return f"memory of {risk.workload}" if risk.workload else "too little memory"

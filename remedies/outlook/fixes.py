@@ -7,7 +7,7 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from featurestore.records.finding_parts import Action
+from featurestore.records.actions import Action
 from featurestore.records.risks import Risk, RiskKind
 from featurestore.snapshot import iter_rows
 from pipeline.formats import format_cores
@@ -107,6 +107,8 @@ def _fix_workload(original: Turn, cluster: Cluster, obstacle: str = "") -> tuple
                 fix.sentences.append("With the fixes of the other workloads, its nodes have enough memory.")
             return fix, turn
         nodes = join_names(node for risk in risks for node in risk.nodes)
+        if with_notes and _contradicts_patch(original, risks):
+            continue
         moved, drawback = (turn, obstacle) if obstacle else _avoid_nodes(turn, risks, with_notes=with_notes)
         if not drawback:
             fix.pod_spec["affinity"] = moved.declared.spec["affinity"]
@@ -117,6 +119,15 @@ def _fix_workload(original: Turn, cluster: Cluster, obstacle: str = "") -> tuple
         _fix_cause(risks, fix, turn.replicas)
         fix.notes.insert(0, f"The manifest gets no affinity of its own against {nodes}, because {drawback}.")
     return fix, turn
+
+
+def _contradicts_patch(turn: Turn, risks: Sequence[Risk]) -> bool:
+    """Return whether one of the risks or notes is on the node that the webhook's node terms favour most."""
+    evaluation = turn.evaluation
+    if not evaluation.steering or evaluation.combined is None:
+        return False
+    best = evaluation.view.nodes.names[evaluation.combined.order[0]]
+    return any(best in risk.nodes for risk in risks)
 
 
 def _find_node_risks(turn: Turn, *, with_notes: bool) -> list[Risk]:
@@ -249,6 +260,8 @@ def _fix_cause(risks: Sequence[Risk], fix: Fix, replicas: ManifestPods) -> None:
         restart = f"; that restarts {join_names(fix.action.restarts)}" if fix.action.restarts else ""
         fix.sentences.append(f"{fix.action.title.removesuffix('.')}{restart}.")
         fix.notes += fix.action.notes
+    elif risks[0].kind is RiskKind.NEIGHBOUR:
+        fix.sentences.append(f"Make room for it on a node without {risks[0].workload}, or add a node.")
     elif risks[0].kind is not RiskKind.MEMORY:
         fix.sentences.append("Before the release, fix that problem; colocate scan shows how.")
     elif risks[0].workload:

@@ -1,17 +1,16 @@
 """Find the risks that new pods would meet on each node.
 
-The scheduler compares requests, but a node runs out of the memory that is used. A pod's *demand* is the peak of its
-workload, or else its request. A node's *room* is the memory that pods can use there, minus their demand.
+`rules.view.memory_usage` defines a pod's *demand* and a node's *room*.
 
 An open problem on a node is a risk only for its culprit and its known victims, unless it kills pods. For any other
-workload it is a note.
+workload it is a note. A sensitive and a noisy function are a risk for each other, unless their pair was cleared.
 """
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
 from functools import cached_property
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -20,26 +19,41 @@ from msgspec import structs
 
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.arrow_conversion import to_floats
-from featurestore.records.causes import CAUSES, Cause
-from featurestore.records.finding_parts import Action
+from featurestore.records.actions import Action, ActionKind
+from featurestore.records.causes import CAUSES
+from featurestore.records.interference_classes import ClassSource, InterferenceClass, describe_profile, expand_class
 from featurestore.records.risks import Risk, RiskKind
-from featurestore.snapshot import index_memory_peaks, iter_rows, will_run_again
+from featurestore.records.verdicts import Verdict
+from featurestore.snapshot import iter_rows
 from pipeline.formats import format_bytes
 from remedies.delivery.commands import remove_kubeconfig
-from remedies.model.cluster import Cluster, kind_of
+from remedies.model.cluster import Cluster
 from remedies.outlook.cluster import read_table
 from remedies.outlook.replicas import ManifestPods
 from remedies.state import join_names
-from rules.framework.advice import Json
-from rules.view.open_findings import OpenProblem
+from rules.framework.advice import Json, RiskLevel
+from rules.framework.function_identity import Identity
+from rules.plugins.open_findings import NodeRisk
+from rules.view.memory_usage import AbsentRuns, is_daemon_set, sum_by_node
+from rules.view.open_findings import OpenProblem, locate_workloads
+from rules.view.view import View
 
 #: The column that `PodUsages.placements` adds to the snapshot's pods.
 DEMAND: Final = "memory_demand_bytes"
 #: A workload counts as measured if it has usage from this long before the snapshot.
 _RECENT: Final = timedelta(hours=1)
-_NODE_CAUSES: Final = (Cause.SLOW_NODE, Cause.OUTSIDE_PODS, Cause.UNKNOWN)
-#: The causes of harm that come from the load of many workloads together.
-CROWDED: Final = (Cause.CROWDING, Cause.OVERCOMMITTED_NODE)
+#: The actions that remove a problem's cause. Any other helps only the victims for which it was planned.
+_REMOVES_CAUSE: Final = frozenset(
+    {
+        ActionKind.BATCH_POOL,
+        ActionKind.CORRECT_REQUESTS,
+        ActionKind.DRAIN_NODE,
+        ActionKind.EXAMINE_NODE,
+        ActionKind.LOWER_REQUEST,
+        ActionKind.REDUCE_USAGE,
+        ActionKind.RESTRAIN,
+    }
+)
 
 
 class _Encounter(NamedTuple):
@@ -47,6 +61,7 @@ class _Encounter(NamedTuple):
 
     risk: Risk
     note: str = ""
+    level: RiskLevel = RiskLevel.HARM
 
 
 class PodUsages:
@@ -58,6 +73,7 @@ class PodUsages:
 
     Attributes:
         placements: The cluster's pods with their `DEMAND`.
+        memory: The memory that they use.
         memory_peaks: The most memory that one pod of each workload used.
         cpu: The usual and the highest CPU usage of one pod of each workload, in cores.
         recurring: The rows of ``peaks`` of the batch workloads that will run again.
@@ -66,35 +82,29 @@ class PodUsages:
     """
 
     def __init__(self, cluster: Cluster, new_requests: Mapping[str, float]) -> None:
-        peaks = read_table(cluster, "peaks")
-        rows = list(iter_rows(peaks))
-        self.memory_peaks = index_memory_peaks(peaks)
+        rows = list(iter_rows(read_table(cluster, "peaks")))
+        self.memory = memory = cluster.view.snapshot.memory
+        self.memory_peaks = memory.peaks
         self.cpu = {row["workload"]: (row["cpu_usual_cores"] or 0.0, row["cpu_peak_cores"] or 0.0) for row in rows}
-        self.recurring = list(filter(will_run_again, rows))
-        for row in self.recurring:
-            row["memory_request_bytes"] = new_requests.get(row["workload"], row["memory_request_bytes"] or 0.0)
-        self._daemon_peaks = {
-            (row["workload"], row["node"]): row["memory_peak_bytes"]
-            for row in rows
-            if kind_of(row["workload"]) == "DaemonSet"
-        }
+        self.recurring: list[Json] = [
+            {**row, "memory_request_bytes": new_requests.get(row["workload"], row["memory_request_bytes"])}
+            for row in memory.recurring
+        ]
         recent = {row["workload"] for row in rows if row["last_seen"] >= cluster.view.created - _RECENT}
 
         pods = read_table(cluster, "placements")
-        listed = list(iter_rows(pods, ("workload", "node", "memory_request_bytes")))
-        demand = [self.find_peak(pod["workload"], pod["node"], pod["memory_request_bytes"] or 0.0) for pod in listed]
-        self.placements = pods.append_column(DEMAND, pa.array(demand, pa.float64()))
+        self.placements = pods.append_column(DEMAND, pa.array(memory.demand, pa.float64()))
 
         nodes = read_table(cluster, "nodes").sort_by("node")
         names = nodes["node"].to_pylist()
         self._index = {name: node for node, name in enumerate(names)}
-        node_demand = _sum_by_node(names, pods, np.array(demand, float))
-        # The system, or a pod without usage, may hold more memory than is reserved for it.
-        available = to_floats(nodes["memory_capacity_bytes"]) - to_floats(nodes["memory_used_bytes"])
-        self.usable: Floats = np.fmin(np.nan_to_num(to_floats(nodes["memory_bytes"])), available + node_demand)
+        node_demand = sum_by_node(names, pods, memory.demand)
+        self.usable: Floats = np.array([memory.usable[name] for name in names], float)
 
-        n_pods = _sum_by_node(names, pods, np.ones(len(pods)))
-        n_measured = _sum_by_node(names, pods, np.array([pod["workload"] in recent for pod in listed], float))
+        n_pods = sum_by_node(names, pods, np.ones(len(pods)))
+        is_recent = [workload in recent for workload in pods["workload"].to_pylist()]
+        n_measured = sum_by_node(names, pods, np.array(is_recent, float))
+        available = to_floats(nodes["memory_capacity_bytes"]) - to_floats(nodes["memory_used_bytes"])
         has_node_usage = np.isfinite(available)
         is_empty = (n_pods == 0) & (has_node_usage | bool(recent))
         self.is_measured: Mask = is_empty | np.where(has_node_usage, n_measured > 0, n_measured > n_pods / 2)
@@ -102,11 +112,6 @@ class PodUsages:
             "cpu": to_floats(nodes["cpu_cores"]) - to_floats(nodes["cpu_used_cores"]),
             "memory": np.where(self.is_measured, self.usable - node_demand, np.nan),
         }
-
-    def find_peak(self, workload: str, node: str, default: float = 0.0) -> float:
-        """Return a workload's peak of memory. That of a DaemonSet depends on the node."""
-        peak: float = self._daemon_peaks.get((workload, node), self.memory_peaks.get(workload, default))
-        return peak
 
     def measure_unused(self, name: str) -> dict[str, float]:
         """Return the cores that a node does not use now, and the memory that its peaks leave, if they are known."""
@@ -117,11 +122,6 @@ class PodUsages:
         return {resource: max(amount, 0.0) for resource, amount in amounts.items() if np.isfinite(amount)}
 
 
-def _sum_by_node(names: Sequence[str], pods: pa.Table, values: Floats) -> Floats:
-    node = pc.index_in(pods["node"].cast(pa.string()), pa.array(names, pa.string())).fill_null(len(names))
-    return np.bincount(node.to_numpy(), values, len(names) + 1)[:-1].astype(float)
-
-
 class NodeRisks:
     """The risks for the replicas of one manifest. The arrays have the shape (n_nodes,).
 
@@ -129,26 +129,29 @@ class NodeRisks:
         replicas: The new pods.
         cluster: The cluster without the pods that they replace.
         usage: What pods use.
-        function: The function that the pods run, or "".
+        identity: What the rules know of the pods.
 
     Attributes:
         name: The name of the replicas in a problem: their function, or else their workload.
-        needs: The memory of one replica: its request, or its workload's peak up to its limit if that is higher.
+        needs: The memory of one replica.
         room: See the module.
     """
 
-    def __init__(self, replicas: ManifestPods, cluster: Cluster, usage: PodUsages, function: str) -> None:
+    def __init__(self, replicas: ManifestPods, cluster: Cluster, usage: PodUsages, identity: Identity) -> None:
         self._nodes = cluster.view.nodes
         self._findings = cluster.view.snapshot.findings
         self._pods = read_table(cluster, "placements")
         self._workload = replicas.workload
-        self.name = function or replicas.workload
+        self.name = identity.name if identity.is_function and identity.name else replicas.workload
+        self._view = cluster.view
+        self._function = identity.name if _is_function(identity, cluster.view) else ""
         self._recurring = [row for row in usage.recurring if row["node"] in self._nodes.index]
+        self._absent_runs = AbsentRuns(self._recurring, self._pods, self._nodes.index)
         pod = replicas.pod.record
         self._request = pod.requests.get("memory", 0.0)
-        peaks = np.array([usage.find_peak(self._workload, name) for name in self._nodes.names], float)
-        self.needs: Floats = np.maximum(peaks.clip(max=pod.limits.get("memory") or np.inf), self._request)
-        self.room: Floats = usage.usable - _sum_by_node(self._nodes.names, self._pods, to_floats(self._pods[DEMAND]))
+        names = self._nodes.names
+        self.needs = usage.memory.estimate_needs(self._workload, names, self._request, pod.limits.get("memory"))
+        self.room: Floats = usage.usable - sum_by_node(names, self._pods, to_floats(self._pods[DEMAND]))
 
     def find(self, counts: Ints, *, with_notes: bool = False) -> list[Risk]:
         """Return the risks for the given number of replicas on each node, those of memory first.
@@ -158,40 +161,90 @@ class NodeRisks:
         problems = [each.risk for each in self._find_problems(counts) if with_notes or not each.note]
         return [*self._find_memory_risks(counts), *problems]
 
+    @property
+    def profile(self) -> Mapping[str, Any] | None:
+        """The interference profile of the pods' function, if its class is known."""
+        return self._view.snapshot.profiles.get(self._function)
+
+    def find_predicted_conflicts(self, counts: Ints) -> list[Risk]:
+        """Return what would be a risk if a predicted class were measured."""
+        return list(self._find_neighbours(self._name_nodes(counts), is_predicted=True))
+
+    def rate_nodes(self, counts: Ints) -> dict[str, NodeRisk]:
+        """Return the worst risk of each node that has one, for the ranking."""
+        rated = [(each.level, each.risk) for each in self._find_problems(counts) if not each.note]
+        rated += [(RiskLevel.KILL, risk) for risk in self._find_memory_risks(counts)]
+        return {
+            node: NodeRisk(level, name_risk(risk))
+            for level, risk in sorted(rated, key=lambda entry: entry[0])
+            if risk.kind is not RiskKind.CULPRIT or risk.workload != self.name  # It takes that risk to any node.
+            for node in risk.nodes
+        }
+
     def list_notes(self, counts: Ints) -> list[str]:
         """Describe the other open problems on those nodes. Each text is the same for all workloads of a release."""
         return [each.note for each in self._find_problems(counts) if each.note]
 
     def _find_problems(self, counts: Ints) -> list[_Encounter]:
-        chosen = [self._nodes.names[node] for node in np.flatnonzero(counts).tolist()]
-        return [*self._find_culprits(chosen), *self._find_sick_nodes(chosen)]
+        chosen = self._name_nodes(counts)
+        problems = [*self._find_culprits(chosen), *self._find_sick_nodes(chosen)]
+        culprits = {each.risk.workload for each in problems if not each.note}
+        neighbours = self._find_neighbours(chosen, is_predicted=False)
+        return [*problems, *(_Encounter(risk) for risk in neighbours if risk.workload not in culprits)]
+
+    def _name_nodes(self, counts: Ints) -> list[str]:
+        return [self._nodes.names[node] for node in np.flatnonzero(counts).tolist()]
+
+    def _find_neighbours(self, chosen: Sequence[str], *, is_predicted: bool) -> Iterator[Risk]:
+        own = self.profile
+        if own is None:
+            return
+        for name, present in self._nodes_by_opponent.items():
+            other = self._view.snapshot.profiles[name]
+            has_prediction = ClassSource.PREDICTED in (own["class_source"], other["class_source"])
+            if has_prediction == is_predicted and (nodes := sorted(present.intersection(chosen))):
+                text = (
+                    f"{self._function} ({describe_profile(own)}) would share {join_names(nodes)} with {name}"
+                    f" ({describe_profile(other)})."
+                )
+                yield Risk(RiskKind.NEIGHBOUR, name, nodes, text)
+
+    @cached_property
+    def _nodes_by_opponent(self) -> Mapping[str, set[str]]:
+        """The nodes of the functions whose class says that they would slow these pods down, or be slowed by them."""
+        view = self._view
+        own_class = (self.profile or {}).get("interference_class")
+        is_own = (pc.field("victim") == self._function) | (pc.field("aggressor") == self._function)
+        pairs = view.snapshot.tables["pairs"].filter(is_own & (pc.field("node_type") == ""))
+        cleared = {
+            (row["victim"], row["aggressor"])
+            for row in iter_rows(pairs, ("victim", "aggressor", "verdict"))
+            if row["verdict"] == Verdict.CLEARED
+        }
+        sensitive = expand_class(InterferenceClass.SENSITIVE)
+        noisy = expand_class(InterferenceClass.NOISY)
+        opponents = []
+        for name, profile in view.snapshot.profiles.items():
+            if name == self._function or not _runs_functions(name, view):
+                continue
+            other_class = profile["interference_class"]
+            suffers = own_class in sensitive and other_class in noisy and (self._function, name) not in cleared
+            harms = own_class in noisy and other_class in sensitive and (name, self._function) not in cleared
+            if suffers or harms:
+                opponents.append(name)
+        return locate_workloads(opponents, self._pods, ())
 
     def _select_pods(self, column: str, values: Sequence[str]) -> pa.Table:
         return self._pods.filter(pc.field(column).isin(pa.array(values, pa.string())))
 
-    def _find_next_runs(self, counts: Ints) -> dict[int, Json]:
-        """Return, by node, the largest run that is absent now, could still be scheduled, and exceeds its request.
-
-        Only one run counts, because the runs of different workloads need not coincide.
-        """
-        pods = self._select_pods("workload", [row["workload"] for row in self._recurring])
-        present = {(pod["workload"], pod["node"]) for pod in iter_rows(pods, ("workload", "node"))}
-        unrequested = self._nodes.free.get("memory", np.zeros(len(counts))) - counts * self._request
-        runs = {}
-        for row in sorted(self._recurring, key=lambda row: row["memory_peak_bytes"]):
-            node = self._nodes.index[row["node"]]
-            is_absent = row["workload"] != self._workload and (row["workload"], row["node"]) not in present
-            request = row["memory_request_bytes"]
-            if is_absent and request < row["memory_peak_bytes"] and request <= unrequested[node]:
-                runs[node] = row
-        return runs
-
     def _find_memory_risks(self, counts: Ints) -> Iterator[Risk]:
         names = self._nodes.names
-        room = self.room.copy()
         excess = defaultdict[str, Counter[str]](Counter)
-        for node, run in self._find_next_runs(counts).items():
-            room[node] -= run["memory_peak_bytes"]
+        unrequested = self._nodes.free.get("memory", np.zeros(len(counts))) - counts * self._request
+        next_runs, peaks = self._absent_runs.find_next(self._workload, unrequested)
+        room = self.room - peaks
+        for node in np.flatnonzero(next_runs >= 0).tolist():
+            run = self._absent_runs.rows[next_runs[node]]
             excess[names[node]][run["workload"]] += run["memory_peak_bytes"] - run["memory_request_bytes"]
         shortfall = counts * self.needs - room
         short_nodes = np.flatnonzero((counts > 0) & (shortfall > 0)).tolist()
@@ -228,7 +281,7 @@ class NodeRisks:
             if nodes := sorted(self._locate_culprit(culprit, problems, chosen).intersection(chosen)):
                 victims = self._name_victims(problems)
                 text = f"{culprit} {verb} on {join_names(nodes)}, and its harm to {victims} is not fixed."
-                risk = Risk(RiskKind.CULPRIT, culprit, nodes, text, self._find_action(problems[0], culprit))
+                risk = Risk(RiskKind.CULPRIT, culprit, nodes, text, self._find_action(problems, culprit))
                 note = f"Pods may share a node with {culprit}, whose harm to {victims} is not fixed."
                 yield self._classify(risk, problems, note)
 
@@ -236,27 +289,22 @@ class NodeRisks:
     def _nodes_by_culprit(self) -> Mapping[str, set[str]]:
         """The nodes on which each culprit runs, or will run again."""
         culprits = [culprit for problem in self._findings.problems for culprit in problem.culprits]
-        nodes = defaultdict(set)
-        for row in (*iter_rows(self._select_pods("workload", culprits), ("workload", "node")), *self._recurring):
-            nodes[row["workload"]].add(row["node"])
-        return nodes
+        return locate_workloads(culprits, self._pods, self._recurring)
 
     def _locate_culprit(self, culprit: str, problems: Sequence[OpenProblem], chosen: Sequence[str]) -> set[str]:
         nodes = set(chosen)
         if culprit != self.name:
             nodes = set(self._nodes_by_culprit[culprit])
-        if kind_of(culprit) == "DaemonSet":  # It runs everywhere, but what it does depends on the node.
+        if is_daemon_set(culprit):
             nodes &= {node for problem in problems for node in problem.nodes}
         return nodes
 
     def _find_sick_nodes(self, chosen: Sequence[str]) -> Iterator[_Encounter]:
         for problem in self._findings.problems:
-            # A busy cluster has its own note, and its victims have no better node.
-            is_of_node = problem.cause in _NODE_CAUSES or (problem.cause in CROWDED and problem.kills_pods)
-            if is_of_node and (nodes := sorted(set(problem.nodes).intersection(chosen))):
+            if problem.is_of_node and (nodes := sorted(set(problem.nodes).intersection(chosen))):
                 harm = f"harm to {self._name_victims([problem])} by {CAUSES[problem.cause].name}"
                 text = f"The {harm} on {join_names(nodes)} is not fixed."
-                risk = Risk(RiskKind.NODE, "", nodes, text, self._find_action(problem))
+                risk = Risk(RiskKind.NODE, "", nodes, text, self._find_action([problem]))
                 note = f"Pods may run on {join_names(problem.nodes)}, where the {harm} is not fixed."
                 yield self._classify(risk, [problem], note)
 
@@ -267,16 +315,44 @@ class NodeRisks:
 
     def _classify(self, risk: Risk, problems: Sequence[OpenProblem], note: str) -> _Encounter:
         """Decide whether the problems of one culprit or node are a risk for this workload, or only a note."""
-        if any(self.name in (*problem.culprits, *problem.victims) for problem in problems):
-            return _Encounter(risk)
-        if any(problem.kills_pods for problem in problems):
-            return _Encounter(structs.replace(risk, text=f"{risk.text} That problem kills pods."))
+        kills_pods = any(problem.kills_pods for problem in problems)
+        level = RiskLevel.KILL if kills_pods else RiskLevel.HARM
+        if any(problem.concerns(self.name) for problem in problems):
+            return _Encounter(risk, level=level)
+        if kills_pods:
+            return _Encounter(structs.replace(risk, text=f"{risk.text} That problem kills pods."), level=level)
         return _Encounter(risk, f"{note} That problem is not known to harm these pods, or to kill any.")
 
-    def _find_action(self, problem: OpenProblem, culprit: str = "") -> Action | None:
-        """Prefer an action that changes the culprit, because one that protects its victims helps no new pod."""
+    def _find_action(self, problems: Sequence[OpenProblem], culprit: str = "") -> Action | None:
+        """Return an action for the problems that make the risk, if it helps these pods. The culprit's come first."""
         plan = self._findings.plan
-        actions = [action for action in plan if any(change.target == culprit for change in action.changes)]
-        if problem.action is not None:
-            actions += plan[problem.action : problem.action + 1]
-        return remove_kubeconfig(actions[0]) if actions else None
+        actions: list[Action] = []
+        for problem in problems:
+            if problem.kills_pods or problem.concerns(self.name):
+                if problem.action is not None:
+                    actions += plan[problem.action : problem.action + 1]
+                actions += [action for action in plan if set(action.finding_ids).intersection(problem.findings)]
+        helpful = [
+            action
+            for action in actions
+            if action.kind in _REMOVES_CAUSE or self.name in action.victims or self.name == culprit
+        ]
+        helpful.sort(key=lambda action: all(change.target != culprit for change in action.changes))
+        return remove_kubeconfig(helpful[0]) if helpful else None
+
+
+def _is_function(identity: Identity, view: View) -> bool:
+    return identity.is_function or identity.is_function_workload or _runs_functions(identity.name, view)
+
+
+def _runs_functions(name: str, view: View) -> bool:
+    return name in view.functions.index and bool(view.functions.runs_functions[view.functions.index[name]])
+
+
+def name_risk(risk: Risk) -> str:
+    """Describe a risk on a node in a few words."""
+    if risk.kind in (RiskKind.CULPRIT, RiskKind.NEIGHBOUR):
+        return risk.workload
+    if risk.kind is RiskKind.NODE:
+        return "a problem of the node"
+    return f"memory of {risk.workload}" if risk.workload else "too little memory"

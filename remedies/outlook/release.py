@@ -14,12 +14,13 @@ from remedies.outlook.admission import add_sidecars, add_unlisted_usage
 from remedies.outlook.answer import describe_nodes, judge_turn
 from remedies.outlook.cluster import apply_objects, read_table, with_tables
 from remedies.outlook.fixes import find_fixes
-from remedies.outlook.node_risks import CROWDED, PodUsages
+from remedies.outlook.node_risks import PodUsages
 from remedies.outlook.replicas import list_replaced, read_replicas
 from remedies.outlook.turn import Member, Turn
 from remedies.state import join_names
 from rules.framework.advice import Json
 from rules.recommend import Recommendation, is_stale
+from rules.view.open_findings import CROWDED
 
 #: The number of times that the workloads that may only be waiting for a later one are moved to the end.
 _MAX_REORDERINGS: Final = 3
@@ -79,12 +80,9 @@ def check_release(release: Release, at: datetime) -> list[Recommendation]:
             unchecked=[*outlook.unchecked, *unchecked],
             notes=[*fix.notes, *outlook.notes, *notes],
         )
-        evaluation = turn.member.evaluation
-        recommendation = evaluation.to_recommendation()
-        nodes = list(describe_nodes(turn, recommendation.nodes, is_stale=is_outdated))
-        if not evaluation.terms:  # Otherwise the ranking must agree with the patch.
-            nodes.sort(key=lambda node: bool(node.risks))
-        recommendations[evaluation] = replace(recommendation, outlook=outlook, nodes=tuple(nodes))
+        recommendation = turn.evaluation.to_recommendation()
+        nodes = tuple(describe_nodes(turn, recommendation.nodes, is_stale=is_outdated))
+        recommendations[turn.member.evaluation] = replace(recommendation, outlook=outlook, nodes=nodes)
     return [recommendations[member.evaluation] for member in release.members]
 
 

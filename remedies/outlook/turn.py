@@ -35,7 +35,8 @@ from rules.affinity.merge import collect_additions, merge_into_pod
 from rules.affinity.node_terms import uses_node_names
 from rules.framework.advice import Json, ResolvedTerm, is_required
 from rules.framework.scheduler_model import find_unmodelled_constraints
-from rules.recommend import Evaluation
+from rules.plugins.open_findings import ReleaseRisks
+from rules.recommend import Evaluation, add_risks
 
 #: Another scheduler has its own rules, and a runtime class can add tolerations.
 _OTHER_RULES: Final = ("schedulerName", "runtimeClassName")
@@ -127,8 +128,7 @@ class Turn:
     @cached_property
     def node_risks(self) -> NodeRisks:
         """The risks on any nodes."""
-        identity = self.member.evaluation.request.identity
-        return NodeRisks(self.replicas, self.cluster, self.usage, identity.name if identity.is_function else "")
+        return NodeRisks(self.replicas, self.cluster, self.usage, self.member.evaluation.request.identity)
 
     @cached_property
     def risks(self) -> list[Risk]:
@@ -136,6 +136,12 @@ class Turn:
         if not self.placement.wanted:
             return []
         return [*self._find_low_limits(), *self._find_stall(), *self.node_risks.find(self.placement.most)]
+
+    @cached_property
+    def evaluation(self) -> Evaluation:
+        """The result of the rules, whose ranking also has the risks that only the whole release shows."""
+        risks = self.node_risks.rate_nodes(np.maximum(self.placement.most, 1))
+        return add_risks(self.member.evaluation, ReleaseRisks(risks))
 
     def finish(self) -> Cluster:
         """Return the cluster for the next workload."""
@@ -145,11 +151,13 @@ class Turn:
         names = self.cluster.view.nodes.names
         pods = []
         rows = []
+        function = self.node_risks.profile and self.node_risks.profile["workload"]  # Its class matters to later pods.
         for number, node in enumerate(_list_nodes(self.placement.counts)):
             name = f"{replicas.name}-{number}" if replicas.owner_spec else replicas.name
             pod = replicas.pod.with_fields(node=names[node], name=name)
             pods.append(pod)
-            rows.append(describe_pod(replicas.workload, pod.record) | {DEMAND: self.node_risks.needs[node]})
+            columns = {DEMAND: self.node_risks.needs[node], "function": function}
+            rows.append(describe_pod(replicas.workload, pod.record) | columns)
         state = self.cluster.state
         new_claims = {name: spec for claims in self._volumes.new_claims for name, spec in claims.items()}
         all_pods = {**state.pods, replicas.workload: [*self.cluster.pods_of(replicas.workload), *pods]}

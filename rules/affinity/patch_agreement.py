@@ -15,8 +15,8 @@ If they still disagree, the node terms are strengthened where that is safe and w
 changes, so that it shows what the scheduler will do.
 """
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import numpy as np
@@ -51,13 +51,13 @@ class Agreement:
     Attributes:
         combined: The ranked nodes.
         ranking: The node terms, and the nodes on which the pod is expected.
-        n_demoted: Number of nodes after the first one that would rank above it without the patch.
+        demotions: By node index, why a node ranks lower than the rules' scores would put it, as a clause.
         notes: Explanations of what was changed.
     """
 
     combined: Combined
     ranking: Ranking
-    n_demoted: int = 0
+    demotions: Mapping[int, str] = field(default_factory=dict)
     notes: tuple[RuleReason, ...] = ()
 
 
@@ -161,7 +161,8 @@ def reconcile(
         return Agreement(combined, ranking)
     ranking = replace(ranking, top=order[choices[scores[choices] >= scores[first] - PERCENT]])
     note = RuleReason("patch", _explain(nodes.names[order[0]], nodes.names[order[first]], totals[0], totals[first]))
-    return Agreement(_promote(combined, first), ranking, first, (note,))
+    cause = f"the patch's terms make the scheduler prefer {nodes.names[order[first]]}"
+    return Agreement(_promote(combined, first), ranking, dict.fromkeys(order[:first].tolist(), cause), (note,))
 
 
 def _to_selection(term: PodTerm, request: Request) -> PodSelection:

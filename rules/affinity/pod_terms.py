@@ -128,7 +128,7 @@ def explain_missing_selector(workload: str) -> str:
         return f"{problem}; a pod without a controller has none, so run it from a Job or Deployment"
     if parsed is not None and parsed.kind not in (*KINDS.values(), "controller"):
         return f"{problem}; selectors of custom resources are not read, so write the anti-affinity term by hand"
-    return f"{problem}; check that it still exists, and that the advisor may list it"
+    return f"{problem}; the advisor reads it from the Kubernetes API, and needs the permission to list the workload"
 
 
 def function_label_values(functions: Iterable[str]) -> tuple[str, ...]:

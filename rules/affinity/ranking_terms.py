@@ -96,6 +96,10 @@ def encode_ranking(nodes: Nodes, combined: Combined, pace: Floats, policy: Polic
         expressions = describe_by_label(nodes, [_INSTANCE_TYPE] * bool(is_faster), inside, rest, deny=True)
         if expressions := expressions or describe_by_hostname(nodes, inside, rest, max_names, deny=True):
             tiers.append((size, _cheapest_form(nodes, best, size, expressions)))
+    if not tiers and scores[0] - scores[-1] >= PERCENT:  # Too many nodes tie to name them all, so some must do.
+        size = min(max_names, int(np.count_nonzero(scores == scores[0])))
+        if expressions := describe_by_hostname(nodes, best[:size], best[size:], max_names, deny=False):
+            tiers.append((size, _cheapest_form(nodes, best, size, expressions)))
     min_top = (
         math.ceil(math.log(_MISS_PROBABILITY) / math.log1p(-sampled))
         if (sampled := count_scored_nodes(len(nodes)) / len(nodes)) < 1

@@ -54,7 +54,7 @@ def general_reasons(request: Request, view: View, combined: Combined, stale: boo
     identity = request.identity
     workflow = f"workflow {identity.workflow_name}"
     if identity.name:
-        kind = "function" if identity.is_function else "workload"
+        kind = "function" if identity.is_function or identity.is_function_workload else "workload"
         yield RuleReason("identity", f"{kind} {identity.name}, identified by the pod's {identity.named_by}")
     elif not identity.is_function:
         yield RuleReason("identity", "the pod's workload is not known to slow another one down or to be slowed down")

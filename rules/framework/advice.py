@@ -3,13 +3,14 @@
 import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from enum import IntEnum
 from typing import Any, Literal, cast
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from featurestore.array_types import Floats, Mask
+from featurestore.array_types import Floats, Ints, Mask
 from rules.view.function_arrays import PairSlowdown
 from rules.view.workloads import LabelSelector
 
@@ -222,6 +223,13 @@ class RuleReason(msgspec.Struct, frozen=True, gc=False):
     evidence: PairSlowdown | None = None
 
 
+class RiskLevel(IntEnum):
+    """The severity of a risk on a node. A node without one has the level 0."""
+
+    HARM = 1
+    KILL = 2
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class NodeMetric:
     """A per-node measurement, such as load or free memory, that is shown to explain each node's score.
@@ -259,6 +267,9 @@ class Advice:
         accepting: Returns the same advice without the preferred terms against the pods on a node, or None if it
             has none.
         added_time: The time that the pod adds on each node, as a share of its time alone on the best node type.
+        cap_shares: Given the usable nodes, returns the share of the capped terms that each node should lose.
+        risk_levels: The `RiskLevel` of each node, or 0.
+        knows_workload: Whether the pod's workload has a history, without which no risk changes the pod.
     """
 
     rule: str
@@ -275,3 +286,6 @@ class Advice:
     comparisons: Callable[[npt.NDArray[np.intp], Callable[[int], str]], Iterable[RuleReason]] = lambda nodes, why: ()
     accepting: Callable[[int], Advice | None] = lambda node: None
     added_time: Floats | None = None
+    cap_shares: Callable[[npt.NDArray[np.intp]], Floats] | None = None
+    risk_levels: Ints | None = None
+    knows_workload: bool = False

@@ -3,6 +3,7 @@
 import re
 from dataclasses import dataclass, replace
 
+from featurestore.records.subjects import has_platform_label
 from featurestore.snapshot import iter_rows
 from pipeline.function_names import mangle, spell_in_pod_name
 from pipeline.records import Pod, Workflow, WorkflowAction
@@ -26,7 +27,9 @@ class Identity:
     Attributes:
         function: The function's index in the view, or -1 if the view does not contain it.
         name: The name of the function or other workload, or empty if it is unknown.
-        is_function: Whether the pod runs a function, even if it is not known which one.
+        is_function: Whether the pod is selected by a function's name, as in OpenWhisk, even if that is not known.
+        is_function_workload: Whether it is a workload's pod that a platform's label or an imported profile marks as
+            a function's.
         named_by: Source of the name: ``workflow``, ``annotation``, ``labels``, ``name`` or ``owner``.
         ambiguous: The matching functions, if there are several. None of them is chosen.
         workflow_name: Value of the pod's ``workflow`` annotation.
@@ -37,6 +40,7 @@ class Identity:
     function: int = -1
     name: str = ""
     is_function: bool = True
+    is_function_workload: bool = False
     named_by: str = ""
     ambiguous: tuple[str, ...] = ()
     workflow_name: str = ""
@@ -81,12 +85,21 @@ def identify(pod: Pod, view: View, namespace: str, policy: Policy) -> Identity:
         action = None
     if _is_foreign_workload(identity.name, namespace, view.functions):
         identity = Identity(is_function=False)
+    if identity.name and not identity.is_function and _is_function_workload(identity.name, pod, view):
+        identity = replace(identity, is_function_workload=True)
     if not workflow_name:
         return identity
     if workflow is not None and action is None and identity.name and identity.is_function:
         bare_name = action_of(identity.name)
         action = next((other for other in workflow.actions if action_of(other.name) == bare_name), None)
     return replace(identity, workflow_name=workflow_name, workflow=workflow, action=action)
+
+
+def _is_function_workload(name: str, pod: Pod, view: View) -> bool:
+    workloads = view.snapshot.workloads
+    if has_platform_label(pod.labels) or name in workloads.declared:
+        return True
+    return name in workloads.subjects.workloads and not view.functions.activations[view.functions.index[name]]
 
 
 def _is_foreign_workload(name: str, namespace: str, functions: Functions) -> bool:
@@ -148,7 +161,7 @@ def _identify_workload(pod: Pod, namespace: str, view: View) -> Identity | None:
     if not name:
         return None
     source = "owner" if pod.owner_kind else "labels"
-    return Identity(function=view.functions.index[name], name=name, is_function=False, named_by=source)
+    return Identity(function=view.functions.index.get(name, -1), name=name, is_function=False, named_by=source)
 
 
 def _is_openwhisk_pod(pod: Pod) -> bool:

@@ -11,7 +11,7 @@ from pipeline.records import Labels, Pod, PodSelection, SpreadConstraint, Workfl
 from pipeline.workload_names import WorkloadName
 from rules.framework.function_identity import Identity, identify
 from rules.framework.pod_schema import validate_pod_schema
-from rules.framework.scheduler_model import find_unmodelled_constraints
+from rules.framework.scheduler_model import find_unmodelled_constraints, is_in_gang
 from rules.framework.trial_role import NO_TRIAL, TrialRole
 from rules.framework.workflow_annotations import ActionGroup, find_action_groups
 from rules.view.function_arrays import (
@@ -42,6 +42,9 @@ Scalar = bool | int | float | str
 #: Why the webhook does not change a pod. The empty string means that the pod is not skipped.
 SkipReason = Literal["", "daemonset", "mirror", "pinned", "namespace", "prewarm", "ignored", "own"]
 
+#: Why a pod gets no preferred learned terms, or the empty string.
+Withheld = Literal["", "gang", "probe", "refused"]
+
 MIRROR_ANNOTATION: Final = "kubernetes.io/config.mirror"
 
 #: Maps the keys of a performance profile, reduced to lower-case letters, to resources.
@@ -61,6 +64,12 @@ _SKIP_MESSAGES: Mapping[str, str] = {
     "own": "skipped: the pod belongs to Co-location Advisor itself",
     "prewarm": "skipped: this is an OpenWhisk prewarm pod, whose function is not chosen yet",
 }
+_WITHHELD_REASONS: Mapping[Withheld, str] = {
+    "": "",
+    "gang": "a gang scheduler needs the same affinity in all pods of a group",
+    "probe": "it has not appeared after several attempts with the advisor's terms",
+    "refused": "the API server has refused pods with the advisor's terms in this namespace",
+}
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
@@ -72,6 +81,7 @@ class PendingPod:
         name: The pod's name, or its ``generateName`` prefix.
         namespace: The namespace in which the pod is created.
         requests: The resources that the scheduler counts for the pod, including ``pods``.
+        memory_limit: The limit of all containers together in bytes, or None.
         pod_affinity: The pod's required affinity to other pods.
         pod_anti_affinity: The pod's required anti-affinity to other pods.
         spread: The pod's hard topology spread constraints.
@@ -84,6 +94,7 @@ class PendingPod:
     name: str
     namespace: str
     requests: Mapping[str, float]
+    memory_limit: float | None
     labels: Labels
     tolerations: tuple[Mapping[str, object], ...]
     pod_affinity: tuple[PodSelection, ...]
@@ -149,6 +160,7 @@ class Request:
         invalid_values: One warning for each invalid value in the pod's or the workflow's annotations.
         add_labels: Whether the patch adds the advisor's function and workflow labels.
         static: Whether the result goes into a manifest. Its terms must then stay valid while nodes and pods change.
+        withheld: Why the pod gets no preferred learned terms, apart from its mode and the trials.
         trial: How trials change the pod's patch.
         inputs: Data that only one plugin reads, such as the pod's volumes.
     """
@@ -162,6 +174,7 @@ class Request:
     invalid_values: tuple[str, ...] = ()
     add_labels: bool = True
     static: bool = False
+    withheld: Withheld = ""
     trial: TrialRole = NO_TRIAL
     inputs: PluginInputs = field(default_factory=PluginInputs)
 
@@ -169,6 +182,11 @@ class Request:
     def is_bare_function(self) -> bool:
         """Whether the pod runs a function and has no controller, as in OpenWhisk. Such a pod has no replicas."""
         return self.identity.is_function and not self.pod.owner_kind
+
+    @property
+    def withheld_reason(self) -> str:
+        """`withheld` as a clause. A manifest gives all pods of a gang the same terms, so it may have them."""
+        return "" if self.static else _WITHHELD_REASONS[self.withheld]
 
     def with_input(self, value: object) -> Request:
         """Return a copy of the request with extra data for one rule, such as the pod's volumes."""
@@ -215,6 +233,7 @@ def parse_request(
             name=record.name,
             namespace=namespace,
             requests={"pods": 1.0, **{name: amount for name, amount in record.requests.items() if amount > 0}},
+            memory_limit=record.limits.get("memory"),
             labels=record.labels,
             tolerations=record.tolerations,
             pod_affinity=_rebase_namespace(record.affinity, record.namespace, namespace),
@@ -229,6 +248,7 @@ def parse_request(
         cluster=cluster,
         mode=policy.mode_of(namespace, record.annotations.get(policy.key("mode"))),
         skip_reason=_skip_reason(manifest, record, namespace, policy),
+        withheld="gang" if is_in_gang(manifest) else "",
         invalid_values=tuple(_find_invalid_values(record.annotations, identity, policy)),
     )
 

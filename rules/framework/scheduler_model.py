@@ -19,6 +19,22 @@ _NEUTRAL_VOLUME_FIELDS: Final = frozenset(
     {"name", "configMap", "secret", "projected", "downwardAPI", "emptyDir", "hostPath", "image", "nfs"}
 )
 _REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
+#: The labels and annotations that put a pod into a group. Kueue may add its group's name only after this webhook.
+_GANG_KEYS: Final = frozenset(
+    {
+        "kueue.x-k8s.io/pod-group-name",
+        "kueue.x-k8s.io/queue-name",
+        "kueue.x-k8s.io/managed",
+        "scheduling.x-k8s.io/pod-group",  # The coscheduling plugin.
+        "pod-group.scheduling.sigs.k8s.io",
+        "pod-group.scheduling.sigs.k8s.io/name",
+        "scheduling.k8s.io/group-name",  # Volcano.
+        "scheduling.volcano.sh/group-name",
+        "gang.scheduling.koordinator.sh/name",
+        "yunikorn.apache.org/task-group-name",
+        "pod-group-name",  # The KAI Scheduler.
+    }
+)
 
 
 def find_unmodelled_constraints(pod: Mapping[str, Any], label_prefix: str) -> tuple[str, ...]:
@@ -33,6 +49,14 @@ def find_unmodelled_constraints(pod: Mapping[str, Any], label_prefix: str) -> tu
 def has_unmodelled_volume(volumes: Iterable[Mapping[str, object]]) -> bool:
     """Return whether any of a pod's volumes is of a type that can restrict its nodes."""
     return not all(map(_NEUTRAL_VOLUME_FIELDS.issuperset, volumes))
+
+
+def is_in_gang(pod: Mapping[str, Any]) -> bool:
+    """Return whether Kueue or a gang scheduler places the pod together with others."""
+    metadata = pod.get("metadata") or {}
+    spec = pod.get("spec") or {}
+    keys = (*(metadata.get("labels") or ()), *(metadata.get("annotations") or ()))
+    return bool(spec.get("schedulingGroup") or spec.get("workloadRef")) or not _GANG_KEYS.isdisjoint(keys)
 
 
 def uses_another_scheduler(spec: Mapping[str, Any]) -> bool:
@@ -52,6 +76,8 @@ def _find(pod: Mapping[str, Any], spec: Mapping[str, Any], label_prefix: str) ->
         yield "a resource claim"
     if uses_another_scheduler(spec):
         yield "another scheduler"
+    if is_in_gang(pod):
+        yield "a gang"
     if spec.get("schedulingGates"):
         yield "a scheduling gate"
     if spec.get("runtimeClassName"):

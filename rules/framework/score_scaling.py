@@ -22,6 +22,8 @@ _STEPS_PER_PERCENT: Final = 10.0
 #: The scores of one step and of one percent of the first criterion.
 _STEP: Final = 101.0 ** (len(CRITERIA) - 1)
 PERCENT: Final = _STEPS_PER_PERCENT * _STEP
+#: The cost of one level of risk. It exceeds all other scores together, of which two rules can give 100 percent each.
+RISK_STEP: Final = 201 * PERCENT
 #: Tolerance for floating-point errors in rounding.
 _EPSILON: Final = 1e-9
 #: The same for a display score. It must be smaller than one step of the last criterion.

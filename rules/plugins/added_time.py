@@ -64,7 +64,8 @@ def score_added_time(request: Request, view: View, policy: Policy) -> Advice:
         return Advice(NAME)
     profile = get_profile(request, view, policy)
     cpu = view.pods.cpu
-    if request.identity.is_function or cpu is None:
+    has_runs = request.identity.is_function_workload and not view.functions.counts_pods[function]
+    if request.identity.is_function or has_runs or cpu is None:
         return _score_by_pairs(request, view, profile)
     if gap := _explain_unknown_load(request, view, cpu, policy):
         return replace(_score_by_pairs(request, view, profile), reasons=lambda: (RuleReason(NAME, gap),))

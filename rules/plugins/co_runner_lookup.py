@@ -99,6 +99,10 @@ def _find_co_runners(view: View, pairs: FunctionPairs) -> CoRunners:
         return CoRunners(node=_EMPTY, concurrency=np.zeros(0), pair=_EMPTY, victim_count=0)
     counts, node, concurrency = view.pods.running.for_functions(pairs.other)
     pair = np.repeat(np.arange(len(counts)), counts)
+    # An estimate from windows refers to one pod of the workload, even if its function's concurrency is known.
+    is_per_pod = (view.pairs.signal_of[pairs.rows] > 0) & view.functions.is_workload[pairs.other]
+    if (is_per_pod & ~view.functions.counts_pods[pairs.other]).any():
+        concurrency = np.where(is_per_pod[pair], view.pods.running.count_pods(pairs.other), concurrency)
     victim_count = sum(counts[: pairs.victim_count])
     if not pairs.all_types:
         applies = _matches_node_type(view, pairs, pair, node)
@@ -108,7 +112,7 @@ def _find_co_runners(view: View, pairs: FunctionPairs) -> CoRunners:
         victim_count = int(np.count_nonzero(applies[:victim_count]))
     victim = view.pairs.victim[pairs.rows][pair]
     multipliers = view.latency.baselines.get_multipliers(victim, view.nodes.type_of[node])
-    concurrency = concurrency * np.where(view.functions.is_workload[victim], 1.0, multipliers)
+    concurrency = concurrency * np.where(view.functions.counts_pods[victim], 1.0, multipliers)
     return CoRunners(node=node, concurrency=concurrency, pair=pair, victim_count=victim_count)
 
 

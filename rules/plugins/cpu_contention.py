@@ -1,7 +1,10 @@
 """Estimates the time that a new pod adds on each node through the CPU.
 
 The time of a node's pods is their work times `featurestore.numeric.queueing.predict_stretch`. That sum is convex in
-the work of services and of batch pods, so a pod never adds less on a node that has more of either.
+the work of services and of batch pods, so a pod never adds less on a node that has more of either. The plan's
+forecast uses each service's learned curve instead, but for placement those curves won no more than this one formula.
+
+A node without metrics, or one whose newest pods stay Pending, counts at best as a median node.
 """
 
 from typing import Final, NamedTuple

@@ -5,12 +5,11 @@ the dimensions, times v's multiplier on the node's type. This covers the pairs t
 such as those that never met.
 """
 
-from collections.abc import Mapping
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
-from featurestore.array_types import Floats
+from featurestore.array_types import Floats, Mask
 from featurestore.records.interference_classes import MIN_SCORE, ClassReason, ClassSource, InterferenceClass
 from rules.plugins.co_runner_lookup import get_co_runners, get_pairs
 from rules.view.function_arrays import MEDIUM
@@ -27,8 +26,8 @@ _MEASURED_REASONS: Final = {
 class Traits(NamedTuple):
     """The factors on which the slowdowns of each function depend, shape (n_functions,).
 
-    An unknown value is replaced by a typical one, which an imported or predicted class can raise or lower.
-    Other workloads have a sensitivity and a pressure of 0.
+    An unknown value is replaced by a typical one. An imported class can raise or lower a value that was not measured.
+    Workloads without functions have a sensitivity and a pressure of 0.
 
     Attributes:
         sensitivities: The sensitivity by dimension, shape (n_functions, 4).
@@ -59,7 +58,7 @@ def _collect_traits(view: View) -> Traits:
     duration_ms = np.where(fitted > 0, fitted, np.where(functions.p50 > 0, functions.p50, np.nan))
     sensitivity = _fill_with_mean(functions.sensitivity, 0.0)
     pressure = np.nan_to_num(functions.pressure, nan=1.0)
-    is_function = ~functions.is_workload
+    is_function = functions.runs_functions
     sensitivity, is_sensitive = _apply_classes(sensitivity, pressure[is_function], InterferenceClass.SENSITIVE, view)
     pressure, is_noisy = _apply_classes(pressure, sensitivity[is_function], InterferenceClass.NOISY, view)
     sensitivity *= is_function
@@ -70,37 +69,32 @@ def _collect_traits(view: View) -> Traits:
         sensitivities=_divide_by_dimension(sensitivity, functions.dimensions[:, 0], functions.sensitivity),
         pressures=_divide_by_dimension(pressure, functions.dimensions[:, 1], functions.pressure),
         duration_ms=np.exp(_fill_with_mean(np.log(duration_ms), 0.0)),
-        min_concurrency=IDLE_CONCURRENCY * np.maximum(is_sensitive, is_noisy),
+        min_concurrency=np.where(is_sensitive | is_noisy, IDLE_CONCURRENCY, 0.0),
     )
 
 
-def _apply_classes(factors: Floats, partners: Floats, side: InterferenceClass, view: View) -> tuple[Floats, Floats]:
-    """Move each factor whose side is imported or predicted towards the mean of the measured functions of that class.
+def _apply_classes(factors: Floats, partners: Floats, side: InterferenceClass, view: View) -> tuple[Floats, Mask]:
+    """Move each factor whose side is imported to the mean of the measured functions of that class.
 
     If none is measured, it moves to the threshold of the class, given the `partners`' opposite factors. The second
-    result is the probability of each such side that is high, and 0 for all others.
+    result marks the high sides that are imported or predicted.
     """
-    is_high, is_measured = np.zeros((2, len(factors)), np.bool_)
-    probability = np.full(len(factors), np.nan)
+    is_high, is_measured, is_imported, is_predicted = np.zeros((4, len(factors)), np.bool_)
     for name, profile in view.snapshot.profiles.items():
         function = view.functions.index.get(name)
-        if function is not None and not view.functions.is_workload[function]:
+        if function is not None and view.functions.runs_functions[function]:
+            source = profile["class_source"]
             is_high[function] = profile["interference_class"] in (side, InterferenceClass.BOTH)
-            is_measured[function] = profile["class_source"] == ClassSource.MEASURED
-            probability[function] = _get_probability(profile, side)
+            is_measured[function] = source == ClassSource.MEASURED
+            is_imported[function] = (
+                source == ClassSource.IMPORTED and profile["class_reason"] != _MEASURED_REASONS[side]
+            )
+            is_predicted[function] = source == ClassSource.PREDICTED and profile[f"{side}_probability"] is not None
     threshold = MIN_SCORE / partners.mean() if partners.any() else np.nan
     groups = is_measured & is_high, is_measured & ~is_high
     high, low = (factors[rows].mean() if rows.any() else threshold for rows in groups)
-    moved = probability * np.fmax(factors, high) + (1.0 - probability) * np.fmin(factors, low)
-    return np.where(np.isnan(probability), factors, moved), np.nan_to_num(probability) * is_high
-
-
-def _get_probability(profile: Mapping[str, Any], side: InterferenceClass) -> float:
-    """Return the imported or predicted probability that a side is high, or NaN."""
-    if profile["class_source"] == ClassSource.IMPORTED and profile["class_reason"] != _MEASURED_REASONS[side]:
-        return float(profile["interference_class"] in (side, InterferenceClass.BOTH))
-    probability = profile[f"{side}_probability"]
-    return np.nan if probability is None or profile["class_source"] != ClassSource.PREDICTED else float(probability)
+    moved = np.where(is_high, np.fmax(factors, high), np.fmin(factors, low))
+    return np.where(is_imported, moved, factors), is_high & (is_imported | is_predicted)
 
 
 def _divide_by_dimension(figures: Floats, dimensions: Floats, measured: Floats) -> Floats:

@@ -151,7 +151,9 @@ def _advise(
     def reasons() -> Iterator[RuleReason]:
         for pair in profile.confident:
             evidence = view.pairs.evidence(pair.row)
-            per_pod = evidence.aggressor in view.snapshot.workloads.names
+            aggressor = view.pairs.aggressor[pair.row]
+            is_from_windows = view.pairs.signal_of[pair.row] > 0 and view.functions.is_workload[aggressor]
+            per_pod = bool(is_from_windows or not view.functions.runs_functions[aggressor])
             yield RuleReason(NAME, describe_evidence(evidence, per_pod=per_pod), evidence)
         for other in dict.fromkeys(pair.other for pair in profile.confident):
             if obstacle := _explain_unselectable(other, request, view, policy):
@@ -301,7 +303,7 @@ def _build_profile(request: Request, view: View, policy: Policy) -> Interference
     cost = pairs.cost * importance
     confident = [
         ConfidentPair(int(pairs.rows[i]), float(cost[i]), int(pairs.other[i]))
-        for i in np.flatnonzero(_is_confident(view, pairs, policy))
+        for i in np.flatnonzero(is_confident(view, pairs, policy))
     ]
     confident.sort(key=lambda pair: (-pair.cost, pair.row))
     withheld = [pair.other for pair in confident if _is_withheld(view, pair)]
@@ -328,7 +330,7 @@ def _build_profile(request: Request, view: View, policy: Policy) -> Interference
     )
 
 
-def _is_confident(view: View, pairs: FunctionPairs, policy: Policy) -> Mask:
+def is_confident(view: View, pairs: FunctionPairs, policy: Policy) -> Mask:
     """Return a mask of the found pairs whose slowdown is large enough to justify anti-affinity.
 
     Estimates for a node type that the cluster no longer has are excluded.
@@ -342,12 +344,12 @@ def _is_confident(view: View, pairs: FunctionPairs, policy: Policy) -> Mask:
 
 
 def _duration_ratios(view: View, pairs: FunctionPairs, function: int) -> Floats:
-    """Return the function's duration divided by the victim's for each pair. It is 1 if either is another workload."""
+    """Return the function's duration divided by the victim's for each pair. It is 1 if either counts in pods."""
     duration_ms = get_traits(view).duration_ms
-    is_workload = view.functions.is_workload
-    ratios = np.where(
-        is_workload[function] | is_workload[pairs.other], 1.0, duration_ms[function] / duration_ms[pairs.other]
-    )
+    counts_pods = view.functions.counts_pods
+    is_per_pod = (view.pairs.signal_of[pairs.rows] > 0) & view.functions.is_workload[pairs.other]
+    is_per_pod |= counts_pods[function] | counts_pods[pairs.other]
+    ratios = np.where(is_per_pod, 1.0, duration_ms[function] / duration_ms[pairs.other])
     ratios[: pairs.victim_count] = 1.0
     return ratios
 
@@ -363,7 +365,7 @@ def _functions_to_exclude(request: Request, view: View, pairs: FunctionPairs, po
         return []
     all_types = (view.pairs.type_of[pairs.rows] == ALL_NODE_TYPES) | (len(view.nodes.types) == 1)
     strict_victim = (np.arange(len(pairs.rows)) < pairs.victim_count) | view.functions.strict[pairs.other]
-    selected = _is_confident(view, pairs, policy) & all_types & strict_victim
+    selected = is_confident(view, pairs, policy) & all_types & strict_victim
     from_latency = np.array([signal not in (*PRESSURES, Signal.INCIDENTS) for signal in view.pairs.signals])
     selected &= from_latency[view.pairs.signal_of[pairs.rows]] & ~view.functions.is_workload[pairs.other]
     others = sorted(set(pairs.other[selected].tolist()))
@@ -465,7 +467,7 @@ def _trial_restriction(other: int, request: Request, view: View, policy: Policy)
     if not request.trial.spares_held_out:
         return ()
     pairs = get_pairs(view, request.identity.function)
-    victims = pairs.other[pairs.victim_count :][_is_confident(view, pairs, policy)[pairs.victim_count :]]
+    victims = pairs.other[pairs.victim_count :][is_confident(view, pairs, policy)[pairs.victim_count :]]
     return (not_held_out(policy),) if other == request.identity.function or other in victims else ()
 
 

@@ -19,7 +19,7 @@ MOST_FREE = "most_free"
 
 #: Each resource, the description of its free amount, and the unit of that description.
 _RESOURCE_FORMATS: Final[tuple[tuple[str, Callable[[float], str], float], ...]] = (
-    ("cpu", lambda cores: f"{format_number(cores)} cores unrequested", 1.0),
+    ("cpu", lambda cores: f"{format_number(cores)} CPU unrequested", 1.0),
     ("memory", lambda gibibytes: f"{format_number(gibibytes)} GiB unrequested", 2.0**30),
 )
 

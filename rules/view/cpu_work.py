@@ -2,7 +2,7 @@
 
 *Work* is in cores. That of a service is the CPU that it would use on a node of average pace, because the same
 requests take more CPU time on a slow node. Batch work uses the same cores anywhere, and gets less done.
-See `featurestore.store.cpu_usage` for the terms pace and inflation.
+See `featurestore.store.reads.cpu_usage` for the terms pace and inflation.
 """
 
 from collections import Counter

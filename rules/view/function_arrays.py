@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
+from itertools import compress
 from typing import Final
 
 import msgspec
@@ -12,6 +13,7 @@ import numpy.typing as npt
 from featurestore.array_types import Floats, Hashes, Ids, Ints, Mask
 from featurestore.co_runner_hashes import hash_functions
 from pipeline.function_names import FunctionIndex, mangle, normalize_key
+from pipeline.objects.workloads import KINDS
 from pipeline.records import Workflow, WorkflowAction
 from pipeline.workload_names import WorkloadName
 from rules.view.memo import Memo
@@ -119,7 +121,9 @@ class Functions:
         importance: `HIGH`, `MEDIUM` or `LOW`.
         strict: Whether the function has goal Performance and importance High.
         hashes: The function's contribution to the hash that identifies the set of functions on a node.
-        is_workload: Whether the entry is a workload other than a function, such as a Deployment.
+        is_workload: Whether the entry is an owner of pods, such as a Deployment, and not a function with bare pods.
+        runs_functions: Whether the entry is a function, or a workload whose pods run functions.
+        counts_pods: Whether each pod counts as one activation, because no single function's concurrency applies.
     """
 
     names: Sequence[str]
@@ -138,6 +142,8 @@ class Functions:
     strict: Mask
     hashes: Hashes
     is_workload: Mask
+    runs_functions: Mask
+    counts_pods: Mask
 
     def __len__(self) -> int:
         return len(self.names)
@@ -163,12 +169,13 @@ def index_functions(
     dimensions: Floats,
     workflows: Iterable[Workflow],
     is_workload: Mask,
+    runs_functions: Mask,
+    counts_pods: Mask,
+    hashes: Hashes,
 ) -> Functions:
     """Build the table of functions from their resource usage arrays, adding name lookups and declared importance."""
     functions = [None if other else name for name, other in zip(names, is_workload.tolist(), strict=True)]
     by_action = group_indices(name and action_of(name) for name in functions)
-    hashes = hash_functions(names)
-    hashes[is_workload] = 0  # Past durations are stored by the set of co-running functions only.
     importance, strict = _importance_columns(len(names), by_action, workflows)
     return Functions(
         names=names,
@@ -185,8 +192,10 @@ def index_functions(
         dimensions=dimensions,
         importance=importance,
         strict=strict,
-        hashes=hashes,
+        hashes=hashes * ~counts_pods,  # Past durations are stored by the set of co-running functions only.
         is_workload=is_workload,
+        runs_functions=runs_functions,
+        counts_pods=counts_pods,
     )
 
 
@@ -202,9 +211,10 @@ def with_unlearned(functions: Functions, names: Iterable[str], workflows: Iterab
     if not new:
         return functions
     unknown = np.full(len(new), np.nan)
+    is_workload = np.array([WorkloadName.parse(name).kind in KINDS for name in new])  # See `Workloads.find`.
     return index_functions(
         (*functions.names, *new),
-        name_index=functions.name_index.extended(new),
+        name_index=functions.name_index.extended(compress(new, ~is_workload)),
         levels=np.concatenate((functions.levels, np.full((len(new), len(RESOURCES)), -1, dtype=np.int8))),
         dominant=np.concatenate((functions.dominant, np.full(len(new), -1, dtype=np.int8))),
         activations=np.concatenate((functions.activations, np.zeros(len(new), dtype=np.int64))),
@@ -213,7 +223,10 @@ def with_unlearned(functions: Functions, names: Iterable[str], workflows: Iterab
         pressure=np.concatenate((functions.pressure, unknown)),
         dimensions=np.pad(functions.dimensions, ((0, len(new)), (0, 0), (0, 0)), constant_values=np.nan),
         workflows=workflows,
-        is_workload=np.concatenate((functions.is_workload, np.zeros(len(new), dtype=np.bool_))),
+        is_workload=np.concatenate((functions.is_workload, is_workload)),
+        runs_functions=np.concatenate((functions.runs_functions, np.ones(len(new), np.bool_))),
+        counts_pods=np.concatenate((functions.counts_pods, is_workload)),
+        hashes=np.concatenate((functions.hashes, hash_functions(new))),
     )
 
 

@@ -1,17 +1,24 @@
 """The open findings of a snapshot, indexed by the nodes on which they could harm a new pod."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
 
 import msgspec
 import pyarrow as pa
+import pyarrow.compute as pc
 
+from featurestore.records.actions import Action
 from featurestore.records.causes import CAUSES, Cause, Scope
-from featurestore.records.finding_parts import Action, FindingState, Harm, Severity
+from featurestore.records.finding_parts import FindingState, Harm, PodConflict, Severity
 from featurestore.records.incidents import SharedResource
 from featurestore.records.risks import Risk
 from featurestore.snapshot import iter_rows
+
+#: The causes of harm that come from the load of many workloads together.
+CROWDED: Final = (Cause.CROWDING, Cause.OVERCOMMITTED_NODE)
+_NODE_CAUSES: Final = (Cause.SLOW_NODE, Cause.OUTSIDE_PODS, Cause.UNKNOWN)
 
 
 class OpenFinding(msgspec.Struct, frozen=True):
@@ -28,6 +35,7 @@ class OpenFinding(msgspec.Struct, frozen=True):
     resource: str = ""
     disruptions: int = 0
     is_of_function: bool = False
+    within_pod: PodConflict | None = None
 
     @property
     def kills_pods(self) -> bool:
@@ -37,7 +45,7 @@ class OpenFinding(msgspec.Struct, frozen=True):
 
 
 class OpenProblem(msgspec.Struct, frozen=True):
-    """The fields of a `featurestore.records.problems.Problem` that the outlook needs, and whether it kills pods."""
+    """The fields of a `featurestore.records.problems.Problem` that placement needs, and whether it kills pods."""
 
     severity: Severity
     state: FindingState
@@ -50,6 +58,15 @@ class OpenProblem(msgspec.Struct, frozen=True):
     consequences: list[str] = []
     action: int | None = None
     kills_pods: bool = False
+
+    @property
+    def is_of_node(self) -> bool:
+        """Whether it belongs to its nodes. The victims of a busy cluster have no better node, unless pods die."""
+        return self.cause in _NODE_CAUSES or (self.cause in CROWDED and self.kills_pods)
+
+    def concerns(self, workload: str) -> bool:
+        """Return whether a workload is one of its culprits or victims."""
+        return workload in self.culprits or workload in self.victims
 
 
 class _Document(msgspec.Struct):
@@ -68,10 +85,14 @@ class OpenFindings:
         by_workload: The findings in which each workload is the victim or the aggressor.
         shared: With their nodes, the findings that concern every pod there: those about the node itself, and the
             critical ones whose victim and aggressor both run on it.
-        nodes_of: The nodes on which each victim and aggressor ran when the snapshot was published.
+        nodes_of: The nodes of each victim and aggressor, as in `culprit_nodes`.
         problems: The open problems above ``info``, the worst first.
         plan: The actions to which the problems refer.
         risk_actions: The action for each workload that has a listed risk.
+        within_pods: The workloads that harm themselves within each pod, which is no matter of placement.
+        culprit_nodes: The nodes on which each culprit of the problems ran when the snapshot was published, or will
+            run again.
+        subjects: The culprits and victims of the findings and problems.
     """
 
     by_workload: Mapping[str, Sequence[OpenFinding]] = field(default_factory=dict)
@@ -80,6 +101,9 @@ class OpenFindings:
     problems: Sequence[OpenProblem] = ()
     plan: Sequence[Action] = ()
     risk_actions: Mapping[str, Action | None] = field(default_factory=dict)
+    within_pods: frozenset[str] = frozenset()
+    culprit_nodes: Mapping[str, set[str]] = field(default_factory=dict)
+    subjects: frozenset[str] = frozenset()
 
     def locate(self, workload: str) -> Iterator[tuple[str, OpenFinding]]:
         """Yield the nodes and findings that concern a new pod of a workload, beginning with its own."""
@@ -90,33 +114,43 @@ class OpenFindings:
         yield from self.shared
 
 
-def read_open_findings(tables: Mapping[str, pa.Table]) -> OpenFindings:
-    """Index the findings in one cluster's tables. A document that this version cannot read has none."""
+def read_open_findings(tables: Mapping[str, pa.Table], recurring: Sequence[Mapping[str, Any]]) -> OpenFindings:
+    """Index the findings in one cluster's tables. A document that this version cannot read has none.
+
+    `recurring` has the workload and the node of each batch run that will come again.
+    """
     try:
         documents = [msgspec.json.decode(text, type=_Document) for text in tables["plans"]["document"].to_pylist()]
     except msgspec.ValidationError:
         return OpenFindings()
     findings = [finding for document in documents for finding in (*document.findings, *document.other_causes)]
     killing = {finding.id for finding in findings if finding.kills_pods}
-    findings = [finding for finding in findings if finding.state.is_open]
+    within_pods = frozenset(finding.victim for finding in findings if finding.within_pod)
+    findings = [finding for finding in findings if finding.state.is_open and not finding.within_pod]
     risk_actions = {risk.workload: risk.action for document in documents for risk in document.risks}
     problems = [problem for document in documents for problem in document.problems]
     problems = [problem for problem in problems if problem.state.is_open and problem.severity != Severity.INFO]
     problems = [_mark_kills(problem, killing) for problem in problems]
     problems += _list_crowd_members(problems, findings)
     plan = [action for document in documents for action in document.plan]
+    culprits = {culprit for problem in problems for culprit in problem.culprits}
+    of_problems = OpenFindings(
+        problems=problems,
+        plan=plan,
+        risk_actions=risk_actions,
+        within_pods=within_pods,
+        culprit_nodes=locate_workloads(culprits, tables["placements"], recurring),
+        subjects=frozenset(culprits.union(*(problem.victims for problem in problems))),
+    )
     if not findings:
-        return OpenFindings(problems=problems, plan=plan, risk_actions=risk_actions)
+        return of_problems
 
     pairs = [finding for finding in findings if finding.cause == Cause.NEIGHBOUR]
     by_workload = defaultdict(list)
     for pair in pairs:
         for workload in {pair.victim, pair.aggressor}:
             by_workload[workload].append(pair)
-    nodes_of: dict[str, set[str]] = {workload: set() for workload in by_workload}
-    for pod in iter_rows(tables["placements"], ("function", "workload", "node")):
-        if (workload := pod["function"] or pod["workload"]) in nodes_of:
-            nodes_of[workload].add(pod["node"])
+    nodes_of = locate_workloads(by_workload, tables["placements"], recurring)
 
     shared = [
         (finding.node, finding)
@@ -126,7 +160,23 @@ def read_open_findings(tables: Mapping[str, pa.Table]) -> OpenFindings:
     for pair in pairs:
         if pair.severity == Severity.CRITICAL:
             shared += [(node, pair) for node in nodes_of[pair.victim] & nodes_of[pair.aggressor]]
-    return OpenFindings(dict(by_workload), shared, nodes_of, problems, plan, risk_actions)
+    subjects = of_problems.subjects.union(by_workload)
+    return replace(of_problems, by_workload=dict(by_workload), shared=shared, nodes_of=nodes_of, subjects=subjects)
+
+
+def locate_workloads(
+    names: Collection[str], pods: pa.Table, recurring: Sequence[Mapping[str, Any]]
+) -> dict[str, set[str]]:
+    """Return the nodes on which each function or workload has one of the `pods`, or will run again."""
+    nodes: dict[str, set[str]] = {name: set() for name in names}
+    for column in ("function", "workload") if names else ():
+        selected = pods.filter(pc.field(column).isin(pa.array(list(names), pa.string())))
+        for pod in iter_rows(selected, (column, "node")):
+            nodes[pod[column]].add(pod["node"])
+    for run in recurring:
+        if run["workload"] in nodes:
+            nodes[run["workload"]].add(run["node"])
+    return nodes
 
 
 def _list_crowd_members(problems: Sequence[OpenProblem], findings: Sequence[OpenFinding]) -> list[OpenProblem]:

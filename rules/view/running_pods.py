@@ -163,6 +163,10 @@ class RunningPods:
         nodes = np.concatenate([part.node for part in parts]).astype(np.int64)
         return [len(part.node) for part in parts], nodes, np.concatenate([part.concurrency for part in parts])
 
+    def count_pods(self, functions: Ints) -> Ids:
+        """Return the number of pods for each row of `for_functions`."""
+        return np.concatenate([self.for_function(function).pods for function in functions.tolist()])
+
     def flatten(self) -> tuple[Ids, FunctionPods]:
         """Return the pods of all functions as one table, and each row's function, sorted by function and node."""
         return self.memo.get_or_compute("flatten", self._flatten)
@@ -229,11 +233,11 @@ class PodColumns:
                 requests[resource] = np.bincount(node[rows], counted, n_nodes + 1)[:n_nodes].astype(np.float64)
         return Requested(requests, np.bincount(node, sign, n_nodes + 1)[:n_nodes].astype(np.float64))
 
-    def count_running(self, n_nodes: int, is_workload: Mask, measured: Concurrency | None) -> RunningPods:
+    def count_running(self, n_nodes: int, counts_pods: Mask, measured: Concurrency | None) -> RunningPods:
         """Count each function's pods on each node, and estimate their concurrency.
 
-        Without any measurements, every pod is assumed to run one activation at all times. `is_workload` has one entry
-        per function, and marks the other workloads, whose pods always count as one.
+        Without any measurements, every pod is assumed to run one activation at all times. `counts_pods` has one entry
+        per function, and marks those whose pods always count as one.
         """
         rows = np.flatnonzero((self.node >= 0) & (self.function >= 0))
         width = max(n_nodes, 1)
@@ -246,8 +250,8 @@ class PodColumns:
         concurrency = pods.astype(np.float64)
         if measured is not None:
             estimated = _estimate_concurrency(function, node, pods, new_pods, width, measured)
-            concurrency = np.where(is_workload[function], concurrency, estimated)
-        start = np.searchsorted(function, np.arange(len(is_workload) + 1))
+            concurrency = np.where(counts_pods[function], concurrency, estimated)
+        start = np.searchsorted(function, np.arange(len(counts_pods) + 1))
         return RunningPods(start, FunctionPods(node.astype(np.int32), pods, new_pods, concurrency))
 
 

@@ -1,6 +1,6 @@
 """Converts the Arrow tables of a snapshot to the NumPy arrays that the placement rules read."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import product
 from typing import Any, Final
@@ -12,10 +12,12 @@ import pyarrow.compute as pc
 
 from featurestore.array_types import Floats, Ids, Ints, Mask
 from featurestore.arrow_conversion import to_codes, to_floats, to_ints, unique_strings
+from featurestore.co_runner_hashes import hash_functions
 from featurestore.factor_columns import DIMENSIONS, SENSITIVITIES
 from featurestore.records.incidents import HarmKind, Incident
 from featurestore.records.load_curves import follows_load, read_curves
-from featurestore.records.traced_workloads import hide_traced_functions
+from featurestore.records.subject_tables import FUNCTION_TABLES
+from featurestore.records.subjects import Membership, Subjects
 from featurestore.records.verdicts import PairStatus, Reason, Signal, Verdict
 from featurestore.schemas import INTERFERENCE_PROFILES
 from featurestore.snapshot import FUNCTION_COLUMNS, Snapshot, iter_rows
@@ -60,7 +62,7 @@ _USABLE_STATUSES: Final = (PairStatus.OBSERVED, PairStatus.PREDICTED)
 
 
 def select_cluster(snapshot: Snapshot, cluster: str) -> dict[str, pa.Table]:
-    """Return one cluster's rows of every table, with workloads in the place of their traced functions.
+    """Return one cluster's rows of every table, without the operations, which no pod can be.
 
     Contiguous rows are not copied out of the mapped file.
     """
@@ -71,7 +73,15 @@ def select_cluster(snapshot: Snapshot, cluster: str) -> dict[str, pa.Table]:
         first = int(np.argmax(selected)) if count else 0
         contiguous = bool(selected[first : first + count].all())
         tables[name] = table.slice(first, count) if contiguous else table.filter(pa.array(selected))
-    return hide_traced_functions(tables)
+    subjects = _read_subjects(tables)
+    if operations := sorted(subjects.operations - subjects.owners):
+        for name in FUNCTION_TABLES:
+            tables[name] = tables[name].filter(pa.array(_lookup(tables[name]["function"], operations) < 0))
+    return tables
+
+
+def _read_subjects(tables: Mapping[str, pa.Table]) -> Subjects:
+    return Subjects(Membership(**row) for row in iter_rows(tables["subjects"], Membership._fields))
 
 
 def read_workflows(table: pa.Table) -> dict[tuple[str, str], Workflow]:
@@ -156,7 +166,7 @@ def fill_placement_workloads(table: pa.Table, workloads: Workloads) -> pa.Table:
 
 
 def read_workloads(tables: Mapping[str, pa.Table]) -> Workloads:
-    """Return the workloads that have pairs or CPU usage and are not functions, with their selectors.
+    """Return the workloads that have pairs, CPU usage or functions, with their selectors.
 
     The Kubernetes API lists most of them. Imported ones are recognized by the kind in their name, or because they
     have estimates from time windows and no activations.
@@ -171,12 +181,18 @@ def read_workloads(tables: Mapping[str, pa.Table]) -> Workloads:
     listed = dict(zip(*(tables["selectors"][column].to_pylist() for column in ("workload", "selector")), strict=True))
     imported = members(pairs.select(("victim", "aggressor")).filter(pa.array(~_is_empty(pairs["signal"]))))
     imported |= {name for name in names if (parsed := parse_workload_name(name)) and parsed.kind in KINDS.values()}
-    imported |= names.intersection(tables["traced_functions"]["workload"].to_pylist())
-    imported -= set(profiles["function"].filter(pa.array(to_ints(profiles["activations"], 0) > 0)).to_pylist())
-    names &= imported | listed.keys()
-    names -= set(unique_strings(tables["placements"]["function"]).to_pylist())
+    has_runs = pa.array(to_ints(profiles["activations"], 0) > 0)
+    imported -= set(profiles["function"].filter(has_runs).to_pylist())
+    subjects = _read_subjects(tables)
+    with_pods = set(unique_strings(tables["placements"]["function"]).to_pylist())
+    names = (names & (imported | listed.keys()) | subjects.workloads) - with_pods
     selectors = {name: selector for name in names if (selector := LabelSelector.parse(listed.get(name)))}
-    return Workloads(frozenset(names), selectors)
+    has_run = {
+        *profiles["function"].filter(has_runs).to_pylist(),
+        *tables["function_origins"]["function"].to_pylist(),
+    }
+    declared = set(profiles["function"].to_pylist()) - has_run - with_pods
+    return Workloads(frozenset(names), selectors, subjects, frozenset(declared))
 
 
 def _read_callers(origins: pa.Table) -> list[tuple[str, str]]:
@@ -294,6 +310,11 @@ def read_functions(
     )
     dimensions = np.column_stack(by_dimension).reshape(len(names), 2, len(SENSITIVITIES))
     in_one_dimension = np.column_stack([sensitivity, pressure])[:, :, None] * np.eye(len(SENSITIVITIES))[0]
+    subjects = workloads.subjects
+    of_operations = np.array([bool(subjects.list_operations(name)) for name in names], np.bool_) & (activations == 0)
+    activations[of_operations] = np.append(np.nan_to_num(to_floats(summaries["requests"])), 0)[summary[of_operations]]
+    is_workload = np.array([name in workloads.names for name in names], np.bool_)
+    is_sole = np.array([subjects.sole.get(subjects.to_function(name)) == name for name in names], np.bool_)
     return index_functions(
         names,
         name_index=FunctionIndex(
@@ -309,7 +330,10 @@ def read_functions(
         pressure=pressure,
         dimensions=np.where(np.isnan(dimensions), in_one_dimension, dimensions),
         workflows=workflows,
-        is_workload=np.array([name in workloads.names for name in names], dtype=np.bool_),
+        is_workload=is_workload,
+        runs_functions=~is_workload | np.array([name in subjects.workloads for name in names], np.bool_),
+        counts_pods=is_workload & ~(is_sole & (activations > 0)),
+        hashes=hash_functions(map(subjects.to_function, names)),
     )
 
 
@@ -379,8 +403,11 @@ def _read_baselines(table: pa.Table, medians: Latencies, functions: Sequence[str
     return shrink_baselines(function, node_type, baseline_ms[order], activations, len(functions), n_types, multiplier)
 
 
-def read_pairs(table: pa.Table, functions: Sequence[str]) -> Pairs:
-    """Index the pairs by victim and by aggressor. Call `with_node_types` before using the node types."""
+def read_pairs(table: pa.Table, functions: Sequence[str], within_pods: Collection[str] = ()) -> Pairs:
+    """Index the pairs by victim and by aggressor. Call `with_node_types` before using the node types.
+
+    The pair of a workload with itself is not usable if it is listed in `within_pods`.
+    """
     victim = _lookup(table["victim"], functions)
     aggressor = _lookup(table["aggressor"], functions)
     order = np.lexsort((aggressor, victim))
@@ -396,6 +423,7 @@ def read_pairs(table: pa.Table, functions: Sequence[str]) -> Pairs:
     usable_status = np.array([status in _USABLE_STATUSES for status in statuses])[status_of]
     has_estimate = usable_status & np.isfinite(slowdown) & (np.isfinite(probability) | is_computed)
     has_incidents = _lookup(table["reason"], [Reason.REPEATED_INCIDENTS])[order] == 0
+    is_within_pod = (victim == aggressor) & (_lookup(table["victim"], list(within_pods))[order] >= 0)
     by_aggressor = np.argsort(aggressor, kind="stable")
     return Pairs(
         names=functions,
@@ -416,7 +444,7 @@ def read_pairs(table: pa.Table, functions: Sequence[str]) -> Pairs:
         period_start=to_ints(table["period_start"], MISSING_TIME)[order],
         period_end=to_ints(table["period_end"], MISSING_TIME)[order],
         weight=np.where(has_incidents, INCIDENT_WEIGHT, slowdown),
-        usable=has_estimate | has_incidents,
+        usable=(has_estimate | has_incidents) & ~is_within_pod,
         found=_lookup(table["verdict"], [Verdict.FOUND])[order] == 0,
         victim_start=_first_rows(victim, len(functions)),
         aggressor_start=_first_rows(aggressor[by_aggressor], len(functions)),

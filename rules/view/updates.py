@@ -152,5 +152,5 @@ def _update_function(
     rows = sorted((node, pods, new_pods) for node, (pods, new_pods) in counts.items() if pods > 0)
     columns = [np.array([row[column] for row in rows], dtype=np.int32) for column in range(3)]
     concurrency = view.pods.concurrency
-    measured = None if concurrency is None or functions.is_workload[function] else concurrency.for_function(function)
+    measured = None if concurrency is None or functions.counts_pods[function] else concurrency.for_function(function)
     return build_function_pods(columns[0], columns[1], columns[2], measured)

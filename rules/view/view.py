@@ -23,6 +23,7 @@ from rules.view.cpu_work import ASSUMED_WEIGHT, CpuWork, find_stalled_nodes, rea
 from rules.view.function_arrays import Functions, LatencyTables, Pairs, with_importance, with_unlearned
 from rules.view.labels import FunctionResolver, OverwritesLabels
 from rules.view.memo import Memo
+from rules.view.memory_usage import MemoryUsage
 from rules.view.node_arrays import Nodes, index_nodes, with_requested
 from rules.view.open_findings import OpenFindings, read_open_findings
 from rules.view.plugin_inputs import PluginInputs
@@ -54,6 +55,7 @@ class SnapshotIndex:
         full_nodes: The slowdown that an activation can expect on each node that is often full, by node name.
         profiles: The interference profile of each workload whose class is known, by name.
         findings: The open findings.
+        memory: The memory that pods use.
         load_pairs: The victim and the aggressor of each pair whose harm follows the load of the node.
     """
 
@@ -69,6 +71,7 @@ class SnapshotIndex:
     full_nodes: Mapping[str, float]
     profiles: Mapping[str, Mapping[str, Any]]
     findings: OpenFindings
+    memory: MemoryUsage
     load_pairs: frozenset[tuple[str, str]]
 
 
@@ -204,19 +207,22 @@ def index_snapshot(
     resolver = FunctionResolver(functions, function_labels, label_prefix, overwritten, workloads.find, stored)
     placements = snapshot_conversion.fill_placement_functions(tables["placements"], resolver.function_from_labels)
     tables["placements"] = snapshot_conversion.fill_placement_workloads(placements, workloads)
+    memory = MemoryUsage(tables)
+    findings = read_open_findings(tables, memory.recurring)
     return SnapshotIndex(
         cluster=cluster,
         version=snapshot.version,
         created=snapshot.created,
         functions=functions,
-        pairs=snapshot_conversion.read_pairs(tables["pairs"], functions.names),
+        pairs=snapshot_conversion.read_pairs(tables["pairs"], functions.names, findings.within_pods),
         workflows=workflows,
         workloads=workloads,
         resolver=resolver,
         tables=tables,
         full_nodes=snapshot.learning.get(cluster, {}).get("full_nodes", {}),
         profiles=snapshot_conversion.read_interference_profiles(tables["workload_summaries"]),
-        findings=read_open_findings(tables),
+        findings=findings,
+        memory=memory,
         load_pairs=snapshot_conversion.read_load_pairs(tables),
     )
 
@@ -276,7 +282,7 @@ def build_view(
     concurrency = snapshot_conversion.read_concurrency(tables["concurrency"], node_table.names, index.functions.names)
     latency = snapshot_conversion.read_latency_tables(tables, index.functions.names, node_table)
     requested = columns.sum_requests(len(node_table), node_table.allocatable, np.ones(len(columns.node), np.int64))
-    running = columns.count_running(len(node_table), functions.is_workload, concurrency)
+    running = columns.count_running(len(node_table), functions.counts_pods, concurrency)
     cpu = read_cpu_work(tables, node_table, functions, columns.function, find_stalled_nodes(bound, node_table, at))
     count = np.repeat([1.0, ASSUMED_WEIGHT], [len(columns.node) - len(assumed_pods), len(assumed_pods)])
     return View(

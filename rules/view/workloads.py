@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from featurestore.records.subjects import Subjects, has_platform_label
 from pipeline.objects import api_structs
 from pipeline.objects.workloads import KINDS, Workload, identify_workload
 from pipeline.records import Labels, SelectorRequirement
@@ -65,32 +66,46 @@ def parse_workload_name(name: str) -> Workload | None:
 
 
 class Workloads:
-    """The workloads that the model knows, other than functions.
+    """The workloads that the model knows, other than functions with bare pods.
 
     Attributes:
         names: The workloads' names.
         selectors: The selector of each workload for which the Kubernetes API provided one.
+        subjects: The functions that the workloads run.
+        declared: The functions that are known only from an imported profile.
     """
 
-    def __init__(self, names: frozenset[str], selectors: Mapping[str, LabelSelector]) -> None:
+    def __init__(
+        self,
+        names: frozenset[str],
+        selectors: Mapping[str, LabelSelector],
+        subjects: Subjects | None = None,
+        declared: frozenset[str] = frozenset(),
+    ) -> None:
         self.names = names
         self.selectors = selectors
+        self.subjects = subjects or Subjects()
+        self.declared = declared
         self._by_label: dict[tuple[str, str, str], list[str]] = {}
         for name, selector in selectors.items():
             if selector.labels:
                 self._by_label.setdefault((WorkloadName.parse(name).namespace, *selector.labels[0]), []).append(name)
 
     def find(self, namespace: str, pod: str, labels: Labels, owner_kind: str = "", owner_name: str = "") -> str:
-        """Return the known workload of a pod, or an empty string.
+        """Return a pod's known workload, its imported profile or its new function's workload, or an empty string.
 
-        The name follows from the pod's owner. Selectors decide if the pod has no owner, or if the top owner is a
-        custom resource, which the pod does not name.
+        The name follows from the pod's owner, so it is always in the pod's namespace. Selectors decide if the pod has
+        no owner, or if the top owner is a custom resource, which the pod does not name.
         """
-        if not self.names:
+        is_function = has_platform_label(labels)
+        if not (self.names or self.declared or is_function):
             return ""
-        name = identify_workload(namespace, pod, labels, owner_kind, owner_name).key
-        if name in self.names:
-            return name
+        workload = identify_workload(namespace, pod, labels, owner_kind, owner_name)
+        if workload.key in self.names:
+            return workload.key
+        for name in (workload.key, f"{namespace}/{workload.name}"):
+            if name in self.declared:
+                return name
         excluded_kinds: Container[str] = KINDS if owner_kind else ()
         matches = [
             candidate
@@ -98,4 +113,6 @@ class Workloads:
             for candidate in self._by_label.get((namespace, key, value), ())
             if WorkloadName.parse(candidate).kind not in excluded_kinds and self.selectors[candidate].matches(labels)
         ]
-        return matches[0] if len(matches) == 1 else ""
+        if len(matches) == 1:
+            return matches[0]
+        return workload.key if is_function and workload.kind in KINDS.values() else ""

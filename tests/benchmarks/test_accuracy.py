@@ -132,7 +132,7 @@ def test_publishing_uses_other_seeds_and_saves_each_row_with_its_commit(monkeypa
     assert results.read_results(results.RESULTS)["works"].figures["seed"].value == 7
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_names_the_rows_that_lack_their_input(monkeypatch, tmp_path, capsys) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     assert command.main(["--jobs", "1", "recorded: decoys", "recorded: two cores"]) == 0

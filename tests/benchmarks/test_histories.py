@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 import pyarrow.compute as pc
 import pytest
 
-from benchmarks.simulation import cluster, event_loop, histories
+from testbed.simulation import cluster, event_loop, histories
 
 END = datetime(2024, 6, 3, tzinfo=UTC)
 

@@ -8,12 +8,12 @@ import pytest
 
 from benchmarks.histories import checks
 from benchmarks.histories.checks import Outputs, Truth, find_violations
-from benchmarks.histories.cluster import CART, HOG, STEP_S, WEB, Key, PlantedHarm, to_time
-from benchmarks.histories.generator import draw_history, play_history
 from benchmarks.histories.product import Document
-from pipeline.counted_resources import CONNTRACK
+from pipeline.monitoring.counted_resources import CONNTRACK
 from pipeline.node_timeline import NodeSeries as N
 from pipeline.node_timeline import PodSeries as P
+from testbed.sketches.cluster import CART, HOG, STEP_S, WEB, Key, PlantedHarm, to_time
+from testbed.sketches.generator import draw_history, play_history
 
 KEY = Key(WEB, HOG, "memory")
 TRUTH = Truth([PlantedHarm(KEY, "oom_kill", "n1", 100)], set(), {WEB: 100}, {})

@@ -12,10 +12,10 @@ from benchmarks.interference.metrics import (
     precision,
     seen_pairs,
 )
-from benchmarks.simulation import cluster
-from benchmarks.simulation.design_matrices import fit_victims
-from benchmarks.simulation.independent import cosim
-from benchmarks.simulation.pair_matrices import estimate_pairs, to_dense
+from testbed.simulation import cluster
+from testbed.simulation.design_matrices import fit_victims
+from testbed.simulation.independent import cosim
+from testbed.simulation.pair_matrices import estimate_pairs, to_dense
 
 pytestmark = pytest.mark.slow
 
@@ -40,6 +40,7 @@ def _predict(seed):
     return ours, ScoredPairs(predict_naive(records, node_types, functions), interferes, table.effective_overlaps)
 
 
+@pytest.mark.extended
 def test_frequent_pairs_are_classified_accurately(predictions):
     assert np.mean([f1(ours, frequent_pairs(ours)) for ours, _ in predictions]) >= 0.90
     assert np.mean([f1(naive, frequent_pairs(naive)) for _, naive in predictions]) < 0.50

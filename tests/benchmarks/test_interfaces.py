@@ -33,7 +33,7 @@ def test_every_python_function_and_estimator_is_measured_but_the_scan() -> None:
     assert names - {name.partition(".")[0] for name in interfaces.FUNCTIONS} == {"scan", "datasets"}
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_small_run_gives_each_interface_a_time_and_a_baseline(monkeypatch: pytest.MonkeyPatch) -> None:
     commands = {line: floor for line, floor in interfaces.COMMANDS.items() if line.startswith("import")}
     commands = dict(list(commands.items())[:4]) | dict.fromkeys(("learn --full", "learn"), "DuckDB counts")

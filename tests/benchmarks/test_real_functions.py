@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.accuracy.functions import import_history, learn_pairs, score_history
 from benchmarks.accuracy.inputs import run_command
-from benchmarks.simulation.openwhisk import Conditions, _Cluster, simulate
+from testbed.simulation.openwhisk import Conditions, _Cluster, simulate
 
 pytestmark = pytest.mark.slow
 
@@ -25,6 +25,7 @@ def select_found(pairs):
     return pairs[pairs["verdict"] == "found"]
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize(
     "conditions",
     [
@@ -45,6 +46,7 @@ def test_finds_the_true_pairs(tmp_path, conditions):
     assert select_found(pairs)["slowdown"].is_unique, "estimates lie on a grid"
 
 
+@pytest.mark.extended
 def test_additive_slowdowns_keep_their_size_on_nodes_that_are_always_full(tmp_path):
     """If slowdowns multiply the effect of a full node instead, their sizes are about 18 % too high."""
     history, pairs, scores = learn(tmp_path, Conditions(saturation=True, busy=2.5, additive=True), seed=30)
@@ -59,6 +61,7 @@ def test_additive_slowdowns_keep_their_size_on_nodes_that_are_always_full(tmp_pa
     assert scores["coverage"].value >= 0.8
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("parent_ids", [True, False])
 def test_workflows_are_not_flagged(tmp_path, parent_ids):
     _, pairs, _ = learn(tmp_path, replace(SMALL, workflows=True, parent_ids=parent_ids, interfering=0.0))
@@ -72,6 +75,7 @@ def test_workflows_are_not_flagged(tmp_path, parent_ids):
         assert 12 <= len(related) <= 16
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("victim", "aggressor"), [(0, 1), (5, 6)], ids=["caller and callee", "branches"])
 def test_finds_a_slowdown_within_a_workflow(tmp_path, victim, aggressor):
     cluster = _Cluster(1, replace(SMALL, workflows=True, interfering=0.0))
@@ -83,6 +87,7 @@ def test_finds_a_slowdown_within_a_workflow(tmp_path, victim, aggressor):
     assert found[["victim", "aggressor"]].to_numpy().tolist() == [[history.names[code] for code in pair]]
 
 
+@pytest.mark.extended
 def test_tail_effects_raise_the_95th_percentile_more_than_the_mean(tmp_path):
     _, pairs, scores = learn(tmp_path, replace(SMALL, tail_only=True))
     flagged = select_found(pairs)
@@ -90,6 +95,7 @@ def test_tail_effects_raise_the_95th_percentile_more_than_the_mean(tmp_path):
     assert np.median(flagged["slowdown_p95"] / flagged["slowdown"]) > 1.2
 
 
+@pytest.mark.extended
 def test_logs_imported_after_training_raise_the_usable_share(tmp_path):
     history = simulate(1, replace(SMALL, activations=1_500, node_given=False, dispatch="random", invoker_logs=True))
     import_history(replace(history, invoker_log=[]), tmp_path)
@@ -106,6 +112,7 @@ def test_logs_imported_after_training_raise_the_usable_share(tmp_path):
     assert f"{n_unknown} pod names in the invoker logs match no recorded placement" in after["message"]
 
 
+@pytest.mark.extended
 def test_warns_if_placements_are_incomplete(tmp_path):
     history = simulate(1, replace(SMALL, activations=600, node_given=False))
     n_pods = history.placements.num_rows

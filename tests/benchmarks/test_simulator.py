@@ -5,8 +5,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from benchmarks.simulation import cluster
-from benchmarks.simulation.cluster import ScenarioConfig
+from testbed.simulation import cluster
+from testbed.simulation.cluster import ScenarioConfig
 
 pytestmark = pytest.mark.slow
 

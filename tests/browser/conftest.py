@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import Browser
 
-from tests.support.browser import launch_browser
+from tests.support.pages.browser import launch_browser
 
 
 # Module scope: Playwright keeps an event loop running in this thread, which would break other tests.

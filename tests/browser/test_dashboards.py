@@ -6,10 +6,10 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import Browser
 
-from tests.support.browser import needs_chromium
-from tests.support.dashboard_clusters import build_healthy_cluster, build_large_cluster, scrape, serve_history
-from tests.support.panels import DOCUMENTS, draw_panels, find_panel
-from tests.support.prometheus import needs_prometheus
+from testbed.programs.prometheus import needs_prometheus
+from tests.support.pages.browser import needs_chromium
+from tests.support.pages.dashboard_clusters import build_healthy_cluster, build_large_cluster, scrape, serve_history
+from tests.support.pages.panels import DOCUMENTS, draw_panels, find_panel
 from tools.draw_dashboards.canvas import View, build_page, draw
 
 pytestmark = [needs_chromium, needs_prometheus, pytest.mark.external("npm"), pytest.mark.slow]
@@ -50,6 +50,7 @@ def test_an_advisor_that_went_down_leaves_no_number_of_its_healthy_past(
         assert kind != "stat" or [(value.text, value.colour) for value in panel.rows[0]] == [("Unknown", GREY)]
 
 
+@pytest.mark.extended
 def test_the_tool_finds_each_kind_of_fault(chromium: Browser, large: str) -> None:
     names = ("Noisiest services and jobs", "Functions, the most sensitive first", "Noisy", "Sensitive")
     bars, table, broken, raw = (copy.deepcopy(dict(find_panel("workloads", name))) for name in names)

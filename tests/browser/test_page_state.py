@@ -11,16 +11,16 @@ import pytest
 from playwright.sync_api import Browser, expect
 
 from colocation_advisor.server.auth import AuthPolicy
-from featurestore.store.database import Store
-from featurestore.store.queries import JobRun, record_run
+from featurestore.store.engine.database import Store
+from featurestore.store.tables.queries import JobRun, record_run
 from jobs.config import StoreSettings
 from pipeline.disk_records import Drive
 from rules.hosts.label_keys import JOB_LABEL, PE_LABEL
+from testbed.fakes.snapshots import snapshot
 from tests.browser.test_ui_edge_cases import Reviewer, write_nodes
-from tests.support.browser import BrowserTab, needs_chromium, open_tab
-from tests.support.sample_findings import ENCODE, UNTIL, WEB, build_snapshot
+from tests.support.pages.browser import BrowserTab, needs_chromium, open_tab
 from tests.support.service import FakeBackend, serve_app
-from tests.support.snapshots import snapshot
+from tests.support.services.sample_findings import ENCODE, UNTIL, WEB, build_snapshot
 
 pytestmark = [needs_chromium, pytest.mark.slow]
 
@@ -92,6 +92,20 @@ def test_after_a_sign_out_elsewhere_the_form_asks_to_sign_in_and_keeps_its_text(
         page.fill("#token", "may-read")
         page.keyboard.press("Enter")
         expect(page.locator("#manifest")).to_have_value(MANIFEST)
+
+
+def test_signing_out_in_a_second_tab_clears_the_page(chromium: Browser) -> None:
+    app = FakeBackend(build_snapshot(has_node=True)).app(auth=AuthPolicy(reviewer=Reviewer()))
+    with serve_app(app) as url, open_tab(chromium, f"{url}/ui/placement") as tab:
+        page = tab.page
+        page.fill("#token", "may-read")
+        page.keyboard.press("Enter")
+        expect(page.locator("#manifest")).to_be_visible()
+        page.context.clear_cookies()
+        page.click("#sign-out")
+        expect(page.locator("#token")).to_be_visible()
+        expect(page.locator("#manifest")).to_be_hidden()
+        expect(page.locator("#problem")).not_to_contain_text("failed")
 
 
 def test_health_shows_a_failure_of_another_process_with_its_system_and_fix(chromium: Browser, tmp_path: Path) -> None:

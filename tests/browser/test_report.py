@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, expect
 
-from colocation_advisor.report.html import render_report
+from colocation_advisor.report.render.html import render_report
 from diagnosis.problems.published import read_findings, read_plots
 from remedies.plan import add_plan
-from tests.support.browser import needs_chromium, open_tab
-from tests.support.sample_findings import build_snapshot
+from tests.support.pages.browser import needs_chromium, open_tab
+from tests.support.services.sample_findings import build_snapshot
 
 pytestmark = [needs_chromium, pytest.mark.slow]
 

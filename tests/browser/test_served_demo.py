@@ -30,15 +30,15 @@ from colocation_advisor.demo.fix_story import load_fix_story
 from dashboards.registry import DASHBOARDS
 from jobs.history.sql_access import open_query
 from pipeline.formats import format_lost
-from tests.support.alert_link import check_link_leads_to_fix
-from tests.support.browser import BrowserTab, needs_chromium, open_tab
-from tests.support.dashboards import panels
-from tests.support.figures import FigureCollector, list_disagreements
-from tests.support.panels import DOCUMENTS, PanelChecker, draw_panels
-from tests.support.prometheus import needs_prometheus, start_prometheus
-from tests.support.served_demo import DEMO_TIMEOUT_S, Demo, enrich, serve_demo
-from tests.support.service import encode_json, review
-from tests.support.waiting import wait_until
+from testbed.fakes.admission_reviews import encode_json, review
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from testbed.programs.waiting import wait_until
+from tests.support.pages.alert_link import check_link_leads_to_fix
+from tests.support.pages.browser import BrowserTab, needs_chromium, open_tab
+from tests.support.pages.dashboards import panels
+from tests.support.pages.panels import DOCUMENTS, PanelChecker, draw_panels
+from tests.support.pages.served_demo import DEMO_TIMEOUT_S, Demo, enrich, serve_demo
+from tests.support.services.figures import FigureCollector, list_disagreements
 from tools.docgen import metrics
 from tools.draw_dashboards.canvas import View
 
@@ -144,8 +144,8 @@ def test_an_alert_links_to_the_fix(demo: Demo) -> None:
 
 def test_prints_recommendation_and_ignores_store_variable(demo: Demo) -> None:
     output = demo.output
-    assert output.index("CRITICAL") < output.index(f"Open {demo.url}/") < output.index("a second scan")
-    assert output.index("Affinity for a new pod") < output.index("The web UI is")
+    assert output.index(f"Open {demo.url}/") < output.index("4. Place") < output.index("6. Scan")
+    assert output.index("A second scan") < output.index("The web UI is")
     assert not (demo.directory.parent / "real.duckdb").exists()
     assert (demo.directory / "colocation.duckdb").exists()
 
@@ -183,6 +183,7 @@ def figures(demo: Demo, request: pytest.FixtureRequest) -> FigureCollector:
     return collector
 
 
+@pytest.mark.extended_cases
 def test_all_outputs_give_a_problem_the_same_figures(figures: FigureCollector) -> None:
     assert len({each.output for each in figures.readings if each.subject.startswith("slowed latency")}) > 10
     lines = figures.faults + list_disagreements(figures.readings)
@@ -217,10 +218,11 @@ def test_a_node_counts_the_victims_that_the_map_marks(demo: Demo, node: str) -> 
     def read(page: str) -> str:
         return httpx.get(f"{demo.url}/v1/pages/{page}&cluster=functions", timeout=60).text
 
-    marked = read(f"nodes?search={node}").count('title="victim"')
+    marked = len(re.findall('title="(?:culprit and )?victim"', read(f"nodes?search={node}")))
     assert f"<dt>Victims</dt><dd>{marked}</dd>" in read(f"node?name={node}")
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_no_link_leads_to_an_error_or_an_empty_page(demo: Demo, cluster: str) -> None:
     """Follow every link, except those that reorder a table, and all but the first few to a pair or a problem."""
@@ -281,7 +283,7 @@ def test_the_timeline_leads_to_the_kill_whose_change_needs_no_scrolling(overview
     expect(page.locator(".lanes .is-critical rect")).to_have_css("fill", "rgb(168, 35, 28)")
     page.locator(".lanes .is-critical a").click()
     expect(page).to_have_url(re.compile("problem.*since=.*until="))
-    expect(page.locator("#fix tbody tr").first).to_have_text("1shop/sessionsmemory requestnone2304Mi")
+    expect(page.locator("#fix tbody tr").first).to_have_text("shop/sessionsmemory requestnone2304Mi")
     for part in ("#fix table", "#fix .risk", "#fix .copyable"):
         expect(page.locator(part).first).to_be_in_viewport(ratio=1)
     assert page.evaluate("scrollY") == 0
@@ -396,7 +398,7 @@ spec:
 TOO_LARGE = DEPLOYMENT.replace("meilisearch", "large").replace("10m", "8")
 #: A manifest, the selected namespace, and a part of the answer.
 MANIFESTS = {
-    "anchor": (DEPLOYMENT, "", "Yes: the release fits"),
+    "anchor": (DEPLOYMENT, "", "Unknown: the release fits"),
     "namespace": (DEPLOYMENT, "platform", "Risky: platform/meilisearch"),
     "no kind": (TOO_LARGE.replace("kind: Deployment\n", ""), "", "no kind"),
     "indent": (DEPLOYMENT.replace("  selector", " selector"), "", "line 6"),
@@ -481,8 +483,21 @@ def test_a_range_before_a_fix_has_the_current_state(demo: Demo, tab: BrowserTab)
 def test_a_range_after_a_fix_does_not_blame_its_rollout(demo: Demo, tab: BrowserTab) -> None:
     start = read_end(demo, "after-fix") - timedelta(minutes=2)
     open_range(demo, tab, "workload?cluster=after-fix&name=platform/query", start, 180)
-    expect(tab.page.locator("#why")).to_contain_text("a rollout at")
+    expect(tab.page.locator("#why")).to_contain_text("What changed")
+    assert "rollout" not in tab.page.inner_text("#why")
     assert [text for text in tab.page.locator(".entry").all_inner_texts() if "rollout" in text] == []
+
+
+def test_a_range_before_a_culprit_ran_has_no_card_about_it(demo: Demo, tab: BrowserTab) -> None:
+    open_range(demo, tab, "overview?cluster=calls", read_end(demo, "calls") - timedelta(minutes=9), 150)
+    assert not [text for text in tab.page.locator(".entry").all_inner_texts() if "reports/export" in text]
+
+
+def test_a_short_rise_during_a_shortage_is_shown_in_its_namespace(demo: Demo, tab: BrowserTab) -> None:
+    tab.page.goto(f"{demo.url}/ui/overview?cluster=calls&namespace=edge")
+    expect(tab.page.locator(".entry .sentence")).to_have_text([re.compile("edge/gateway was slow.* → ")])
+    tab.page.get_by_role("link", name="See the evidence").click()
+    expect(tab.page.locator("h1.sentence")).to_contain_text("reports/export")
 
 
 def test_an_answer_starts_from_the_usual_latency_of_its_card(demo: Demo, tab: BrowserTab) -> None:
@@ -618,6 +633,7 @@ def test_outcomes_fill_the_other_panels(scraped: PanelChecker) -> None:
     assert find_empty(scraped, ALWAYS_EMPTY) == ALWAYS_EMPTY
 
 
+@pytest.mark.extended_cases
 @pytest.mark.external("npm")
 @pytest.mark.parametrize("name", DASHBOARDS)
 def test_grafana_draws_every_panel_and_its_links_lead_to_pages(

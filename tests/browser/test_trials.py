@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, expect
 
-from colocation_advisor.report.trial_html import render_trial_report
-from tests.support.browser import needs_chromium, open_tab
-from tests.support.sample_trials import NOW, halted_status, sample_result, sample_status
+from colocation_advisor.report.trials.trial_html import render_trial_report
+from tests.support.pages.browser import needs_chromium, open_tab
 from tests.support.service import FakeBackend, serve_app
+from tests.support.services.sample_trials import NOW, halted_status, sample_result, sample_status
 
 pytestmark = [needs_chromium, pytest.mark.slow]
 

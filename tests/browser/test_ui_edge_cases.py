@@ -13,12 +13,12 @@ from colocation_advisor.server.access_review import Access
 from colocation_advisor.server.auth import AuthPolicy
 from featurestore.records.causes import Cause
 from featurestore.records.findings import Subject
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from jobs.config import StoreSettings
-from tests.support import team_cluster
-from tests.support.browser import needs_chromium, open_tab
-from tests.support.sample_findings import ENCODE, UNTIL, WEB, build_snapshot
+from tests.support.pages.browser import needs_chromium, open_tab
 from tests.support.service import FakeBackend, serve_app
+from tests.support.services import team_cluster
+from tests.support.services.sample_findings import ENCODE, UNTIL, WEB, build_snapshot
 
 pytestmark = [needs_chromium, pytest.mark.slow]
 
@@ -94,6 +94,7 @@ def test_late_response_is_ignored_and_a_failure_is_shown(chromium: Browser) -> N
         expect(page.get_by_role("alert")).to_contain_text("Cannot reach the service")
 
 
+@pytest.mark.extended
 def test_pages_of_1000_workloads_are_small_and_paged(chromium: Browser) -> None:
     with serve_app(FakeBackend(build_large_snapshot(1000)).app()) as url, open_tab(chromium, url) as tab:
         page = tab.page

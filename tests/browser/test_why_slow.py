@@ -1,4 +1,4 @@
-"""Ask the command, the API and the web UI why the service of `tests.support.slow_afternoon` was slow."""
+"""Ask the command, the API and the web UI why the service of `tests.support.services.slow_afternoon` was slow."""
 
 import json
 import re
@@ -15,10 +15,10 @@ from colocation_advisor.server.auth import AuthPolicy
 from featurestore.records.hourly_loss import HOUR
 from interference.registry.snapshot_file import load_snapshot
 from jobs.config import StoreSettings
-from tests.support import team_cluster
-from tests.support.browser import needs_chromium, open_tab
+from tests.support.pages.browser import needs_chromium, open_tab
 from tests.support.service import FakeBackend, serve_app
-from tests.support.slow_afternoon import START, train
+from tests.support.services import team_cluster
+from tests.support.services.slow_afternoon import START, train
 
 pytestmark = pytest.mark.slow
 
@@ -116,7 +116,10 @@ def test_the_timeline_of_the_report_links_to_the_incident_or_else_to_the_problem
 @needs_chromium
 def test_the_page_answers_for_times_in_the_zone_of_the_browser(chromium: Browser, url: str) -> None:
     answers = {
-        ("13:00", "13:10"): "60 ms per request against the usual 20 ms (+200 %), mainly because of ml/reindex",
+        (
+            "13:00",
+            "13:10",
+        ): "usual 20 ms (+200 %), with 40 ms more waiting for a CPU, mainly because of ml/reindex",
         ("13:30", "13:50"): "was not notably slower",
         ("15:50", "16:40"): "the rollout at 2026-01-05 16:02 CET",
     }

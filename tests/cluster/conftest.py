@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 
 from pipeline.clients.kubernetes import KubernetesClient
-from tests.support.cluster import Cluster
-from tests.support.control_plane import ControlPlane, start_control_plane
-from tests.support.installed import NAME, SYSTEM, Installation
-from tests.support.renderers import ALL_FEATURES, render_chart, render_kustomize
-from tests.support.webhook_cluster import WebhookCluster, serving
+from testbed.programs.cluster import Cluster
+from testbed.programs.control_plane import ControlPlane, start_control_plane
+from testbed.programs.renderers import ALL_FEATURES, render_chart, render_kustomize
+from tests.support.real_cluster.installed import NAME, SYSTEM, Installation
+from tests.support.real_cluster.webhook_cluster import WebhookCluster, serving
 from tools.render_kustomize import strip_helm_fields
 
 

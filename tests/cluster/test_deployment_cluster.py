@@ -9,13 +9,13 @@ import pytest
 
 from jobs.certificates.secret_controller import CertificateConfig, CertificateController
 from pipeline.clients.kubernetes import KubernetesClient
-from tests.support import installed
-from tests.support.cluster import Cluster
-from tests.support.control_plane import ControlPlane
-from tests.support.installed import BOOTSTRAP, NAME, PATHS, WEBHOOK, Installation
-from tests.support.service import review
-from tests.support.serving import TIMEOUT_S, SupervisorProcess
-from tests.support.waiting import wait_until
+from testbed.fakes.admission_reviews import review
+from testbed.programs.cluster import Cluster
+from testbed.programs.control_plane import ControlPlane
+from testbed.programs.waiting import wait_until
+from tests.support.pages.serving import TIMEOUT_S, SupervisorProcess
+from tests.support.real_cluster import installed
+from tests.support.real_cluster.installed import BOOTSTRAP, NAME, PATHS, WEBHOOK, Installation
 
 pytestmark = pytest.mark.cluster
 PODS = "/api/v1/namespaces/default/pods"

@@ -7,11 +7,11 @@ import pytest
 
 from rules.disks.automatic_taints import PROVISIONAL
 from rules.disks.taints import TAINT, encode_taint
+from testbed.programs.cluster import MERGE, NODES, PODS
+from testbed.programs.waiting import wait_until
 from tests.cluster.test_disks_cluster import Disks, disks
-from tests.support.cluster import MERGE, NODES, PODS
-from tests.support.disk_cluster import CAPACITIES, CLAIMS, GROUP, RESERVATIONS
-from tests.support.disks import API
-from tests.support.waiting import wait_until
+from tests.support.real_cluster.disk_cluster import CAPACITIES, CLAIMS, GROUP, RESERVATIONS
+from tests.support.requirements.disks import API
 
 __all__ = ["disks"]
 pytestmark = pytest.mark.cluster

@@ -11,10 +11,12 @@ from typing import Any
 import httpx
 import pytest
 
-from tests.support import ports
-from tests.support.cluster import Cluster
-from tests.support.control_plane import ControlPlane
-from tests.support.disk_cluster import (
+from testbed.programs import ports
+from testbed.programs.cluster import Cluster
+from testbed.programs.control_plane import ControlPlane
+from testbed.programs.processes import terminating
+from testbed.programs.waiting import wait_until
+from tests.support.real_cluster.disk_cluster import (
     CLAIMS,
     GROUP,
     PLURALS,
@@ -24,9 +26,7 @@ from tests.support.disk_cluster import (
     install_crds,
     scheduler,
 )
-from tests.support.disks import ANNOTATIONS, capacity, claim, storage_classes
-from tests.support.processes import terminating
-from tests.support.waiting import wait_until
+from tests.support.requirements.disks import ANNOTATIONS, capacity, claim, storage_classes
 
 pytestmark = pytest.mark.cluster
 CLASSES = "/apis/storage.k8s.io/v1/storageclasses"

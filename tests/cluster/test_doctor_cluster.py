@@ -11,7 +11,7 @@ from colocation_advisor.doctor.check_runner import run_checks
 from jobs.config import ClusterSettings, DiskSettings, KubernetesSettings, ServeSettings, Settings
 from jobs.config.feature_settings import StreamsSettings
 from jobs.trial.lifecycle import TrialOptions, start_trial
-from tests.support.cluster import Cluster
+from testbed.programs.cluster import Cluster
 
 pytestmark = pytest.mark.cluster
 

@@ -19,18 +19,25 @@ from jobs.streams.regions import kubernetes_resources, operator_deployer
 from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import SourceError
-from tests.support import installed
-from tests.support.cluster import MERGE, NODES, PODS
-from tests.support.control_plane import ControlPlane
-from tests.support.disk_cluster import CAPACITIES, CLAIMS, CRDS, RESERVATIONS, enable_affinity_rules, install_crds
-from tests.support.disks import ANNOTATIONS, capacity, claim, storage_classes
-from tests.support.fake_pes import Behaviour
-from tests.support.installed import NAME, WEBHOOK, Installation
-from tests.support.intents import label, meta
-from tests.support.region_jobs import JobFixture, free_ports, free_udp_port
-from tests.support.region_operators import ProcessOperator, simulated_pes
-from tests.support.serving import TIMEOUT_S, SupervisorProcess
-from tests.support.waiting import wait_until
+from testbed.fakes.fake_pes import Behaviour
+from testbed.fakes.region_jobs import JobFixture, free_ports, free_udp_port
+from testbed.fakes.region_operators import ProcessOperator, simulated_pes
+from testbed.programs.cluster import MERGE, NODES, PODS
+from testbed.programs.control_plane import ControlPlane
+from testbed.programs.waiting import wait_until
+from tests.support.pages.serving import TIMEOUT_S, SupervisorProcess
+from tests.support.real_cluster import installed
+from tests.support.real_cluster.disk_cluster import (
+    CAPACITIES,
+    CLAIMS,
+    CRDS,
+    RESERVATIONS,
+    enable_affinity_rules,
+    install_crds,
+)
+from tests.support.real_cluster.installed import NAME, WEBHOOK, Installation
+from tests.support.requirements.disks import ANNOTATIONS, capacity, claim, storage_classes
+from tests.support.requirements.intents import label, meta
 
 pytestmark = pytest.mark.cluster
 FEATURES = ("disks", "disk-reservations", "streams", "host-pools")

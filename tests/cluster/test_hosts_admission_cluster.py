@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster import PODS
-from tests.support.waiting import wait_until
-from tests.support.webhook_cluster import WebhookCluster
+from testbed.programs.cluster import PODS
+from testbed.programs.waiting import wait_until
+from tests.support.real_cluster.webhook_cluster import WebhookCluster
 
 pytestmark = pytest.mark.cluster
 

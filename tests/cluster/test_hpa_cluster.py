@@ -12,9 +12,9 @@ from jobs.hpa.input_files import read_nodes
 from rules.hpa.bin_packing import YES
 from rules.hpa.cluster_placement import place_applications
 from rules.hpa.fleet_capacity import fleet_from_records
-from tests.support.cluster import NODES, PODS, Cluster
-from tests.support.fleets import intents
-from tests.support.intents import allocatable, consumer, label, meta
+from testbed.programs.cluster import NODES, PODS, Cluster
+from tests.support.requirements.fleets import intents
+from tests.support.requirements.intents import allocatable, consumer, label, meta
 
 pytestmark = pytest.mark.cluster
 GROUP = "projects/p1/composite-apps/ca1/v1/deployment-intent-groups/dig1"

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster import Cluster
-from tests.support.installed import PATHS
-from tests.support.renderers import DEPLOY, KUSTOMIZATIONS, find_program, render_chart, render_kustomize
-from tests.support.waiting import wait_until
+from testbed.programs.cluster import Cluster
+from testbed.programs.renderers import DEPLOY, KUSTOMIZATIONS, find_program, render_chart, render_kustomize
+from testbed.programs.waiting import wait_until
+from tests.support.real_cluster.installed import PATHS
 
 pytestmark = pytest.mark.cluster
 SYSTEM = "colocation-system"

@@ -15,8 +15,8 @@ from pipeline.clients.watch import Watcher
 from pipeline.collectors import nodes, placements, workflows
 from pipeline.errors import PermanentError, TemporaryError
 from pipeline.function_names import FunctionIndex
-from tests.support.cluster import Cluster, create_many
-from tests.support.waiting import wait_until
+from testbed.programs.cluster import Cluster, create_many
+from testbed.programs.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 AT = datetime(2026, 3, 1, tzinfo=UTC)

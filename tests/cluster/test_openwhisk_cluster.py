@@ -9,9 +9,9 @@ from colocation_advisor.demo.recording import load_recording
 from colocation_advisor.demo.replay_environment import CLUSTER, replay
 from colocation_advisor.demo.run import collect_and_learn
 from jobs.config import load_settings
-from tests.support.cluster import MERGE, NODES
-from tests.support.waiting import wait_until
-from tests.support.webhook_cluster import serving
+from testbed.programs.cluster import MERGE, NODES
+from testbed.programs.waiting import wait_until
+from tests.support.real_cluster.webhook_cluster import serving
 
 pytestmark = pytest.mark.cluster
 PODS = "/api/v1/namespaces/openwhisk/pods"

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from colocation_advisor.cli.main import main
-from tests.support.cluster import PODS, Cluster
+from testbed.programs.cluster import PODS, Cluster
+from testbed.programs.waiting import wait_until
 from tests.support.scheduler_oracle import REQUIRED
-from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 
@@ -69,7 +69,7 @@ def generate_deployment(name: str, prefix: str, rng: random.Random) -> dict[str,
         if rng.random() < 0.3
     ]
     template = {"metadata": {"labels": {"app": name}}, "spec": spec}
-    body = {"replicas": rng.randint(2, 12), "template": template}
+    body = {"replicas": rng.randint(2, 12), "selector": {"matchLabels": {"app": name}}, "template": template}
     return {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": body}
 
 
@@ -115,7 +115,7 @@ def test_answer_agrees_with_the_scheduler(
         bound = count_bound(cluster, deployment)
         fits = bound == deployment["spec"]["replicas"]
         counts["fit"] += fits
-        counts["same answer"] += result["outlook"]["answer"] == ("yes" if fits else "no")
+        counts["same answer"] += result["outlook"]["fits"] is fits
         counts["same count"] += result["outlook"]["placed"] == bound
     record_property("outcomes", counts)
     assert 12 <= counts["fit"] <= 28

@@ -7,10 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support.cluster import create_many
-from tests.support.sample_snapshot import AGGRESSOR_LABELS, LABELS
-from tests.support.waiting import wait_until
-from tests.support.webhook_cluster import PODS, WebhookCluster
+from testbed.programs.cluster import create_many
+from testbed.programs.waiting import wait_until
+from tests.support.real_cluster.webhook_cluster import PODS, WebhookCluster
+from tests.support.services.sample_snapshot import AGGRESSOR_LABELS, LABELS
 
 pytestmark = pytest.mark.cluster
 

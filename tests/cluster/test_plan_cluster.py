@@ -17,19 +17,18 @@ from colocation_advisor.scanner.connection import read_cluster
 from colocation_advisor.scanner.options import ScanSettings
 from diagnosis.findings.ranking import Evidence, build_findings
 from featurestore.arrow_conversion import to_frame
-from featurestore.records.finding_parts import Action
+from featurestore.records.actions import Action
 from interference.loss.attribution import list_causes
 from interference.loss.windows import measure_windows
 from interference.windows.analysis import analyze_windows
 from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import Period
-from tests.support.assessments import complete_findings
-from tests.support.cluster import Cluster
-from tests.support.control_plane import PROGRAMS, start_control_plane
-from tests.support.history import BEGIN
-from tests.support.plan_judge import judge_action, limits_of
-from tests.support.plan_outcomes import GeneratedCluster
-from tests.support.plan_scenarios import (
+from testbed.programs.cluster import Cluster
+from testbed.programs.control_plane import PROGRAMS, start_control_plane
+from tests.support.functions.history import BEGIN
+from tests.support.real_cluster.plan_judge import judge_action, limits_of
+from tests.support.real_cluster.plan_outcomes import GeneratedCluster
+from tests.support.real_cluster.plan_scenarios import (
     CONTEXT,
     Json,
     Scenario,
@@ -42,7 +41,8 @@ from tests.support.plan_scenarios import (
     web,
     worker,
 )
-from tests.support.plan_stage import Stage
+from tests.support.real_cluster.plan_stage import Stage
+from tests.support.services.assessments import complete_findings
 
 pytestmark = pytest.mark.cluster
 

@@ -10,9 +10,9 @@ from remedies import edits
 from remedies.model.pod_cpu import Amounts
 from remedies.plan import build_state
 from remedies.state import PlanState
-from tests.support.cluster import Cluster
-from tests.support.incident_nodes import GIB
-from tests.support.plan_clusters import Json, build_cluster, build_findings, container, with_state, workload
+from testbed.fakes.plan_clusters import Json, build_cluster, build_findings, container, with_state, workload
+from testbed.programs.cluster import Cluster
+from testbed.sketches.incident_nodes import GIB
 
 pytestmark = pytest.mark.cluster
 

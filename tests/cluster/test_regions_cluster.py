@@ -25,10 +25,10 @@ from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import SourceError
 from rules.regions.events import Notification
 from rules.regions.model import RegionStatus, State
-from tests.support.fake_cluster import process_environment
-from tests.support.fake_pes import Behaviour
-from tests.support.region_jobs import MERGE, JobFixture, free_ports, free_udp_port, wait_for
-from tests.support.region_operators import ProcessOperator, simulated_pes
+from testbed.fakes.fake_cluster import process_environment
+from testbed.fakes.fake_pes import Behaviour
+from testbed.fakes.region_jobs import MERGE, JobFixture, free_ports, free_udp_port, wait_for
+from testbed.fakes.region_operators import ProcessOperator, simulated_pes
 
 pytestmark = pytest.mark.cluster
 

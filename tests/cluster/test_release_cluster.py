@@ -17,10 +17,10 @@ import pytest
 
 from colocation_advisor.cli.main import main
 from remedies.outlook.templates import is_same_template
-from tests.support.cluster import Cluster
-from tests.support.control_plane import PROGRAMS, start_control_plane
+from testbed.programs.cluster import Cluster
+from testbed.programs.control_plane import PROGRAMS, start_control_plane
+from testbed.programs.waiting import wait_until
 from tests.support.scheduler_oracle import REQUIRED
-from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

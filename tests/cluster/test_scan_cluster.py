@@ -12,10 +12,10 @@ from pipeline.collectors.workloads import read_objects
 from pipeline.records import KubeContext
 from remedies.model.cluster import Cluster as PlannedCluster
 from remedies.plan import add_plan
-from tests.support.cluster import MERGE, PODS, Cluster
-from tests.support.installed import NAME, Installation
-from tests.support.plan_clusters import build_findings, container, workload
-from tests.support.renderers import render_chart
+from testbed.fakes.plan_clusters import build_findings, container, workload
+from testbed.programs.cluster import MERGE, PODS, Cluster
+from testbed.programs.renderers import render_chart
+from tests.support.real_cluster.installed import NAME, Installation
 
 pytestmark = pytest.mark.cluster
 

@@ -17,11 +17,11 @@ import pytest
 from rules.recommend import recommend
 from rules.view.policy_settings import Policy
 from rules.view.view import load_view
-from tests.support.cluster import PODS, Cluster
-from tests.support.generated_clusters import GeneratedCluster
-from tests.support.scenarios import NOW
+from testbed.fakes.scenarios import NOW
+from testbed.programs.cluster import PODS, Cluster
+from testbed.programs.waiting import wait_until
+from tests.support.real_cluster.generated_clusters import GeneratedCluster
 from tests.support.scheduler_oracle import REQUIRED
-from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster import MERGE, Cluster, create_many
-from tests.support.scenarios import Scenario
-from tests.support.waiting import wait_until
-from tests.support.webhook_cluster import PODS, WebhookCluster, serving
+from testbed.fakes.scenarios import Scenario
+from testbed.programs.cluster import MERGE, Cluster, create_many
+from testbed.programs.waiting import wait_until
+from tests.support.real_cluster.webhook_cluster import PODS, WebhookCluster, serving
 
 pytestmark = pytest.mark.cluster
 

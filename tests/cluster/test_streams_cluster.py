@@ -22,12 +22,12 @@ from jobs.streams.regions.metrics import GAUGES
 from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import ColocationError
-from tests.support.cluster import MERGE, NODES, PODS, STRATEGIC, Cluster
-from tests.support.fake_pes import Behaviour
-from tests.support.installed import NAME, Installation
-from tests.support.region_jobs import JobFixture, free_ports, free_udp_port
-from tests.support.region_operators import ProcessOperator, simulated_pes
-from tests.support.waiting import wait_until
+from testbed.fakes.fake_pes import Behaviour
+from testbed.fakes.region_jobs import JobFixture, free_ports, free_udp_port
+from testbed.fakes.region_operators import ProcessOperator, simulated_pes
+from testbed.programs.cluster import MERGE, NODES, PODS, STRATEGIC, Cluster
+from testbed.programs.waiting import wait_until
+from tests.support.real_cluster.installed import NAME, Installation
 
 pytestmark = pytest.mark.cluster
 CRDS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"

@@ -10,13 +10,13 @@ from playwright.sync_api import expect
 from colocation_advisor.server.access_review import CACHE_TTL_S, AccessReviewer
 from colocation_advisor.server.auth import AuthPolicy
 from pipeline.clients.kubernetes import KubernetesClient
-from tests.support import team_cluster
-from tests.support.alert_link import list_alerts
-from tests.support.browser import launch_browser, needs_chromium, open_tab
-from tests.support.installed import NAME, Installation
-from tests.support.prometheus import needs_prometheus
+from testbed.programs.prometheus import needs_prometheus
+from testbed.programs.waiting import wait_until
+from tests.support.pages.alert_link import list_alerts
+from tests.support.pages.browser import launch_browser, needs_chromium, open_tab
+from tests.support.real_cluster.installed import NAME, Installation
 from tests.support.service import FakeBackend, serve_app
-from tests.support.waiting import wait_until
+from tests.support.services import team_cluster
 
 pytestmark = [pytest.mark.cluster, needs_chromium, needs_prometheus]
 

@@ -9,21 +9,21 @@ from pathlib import Path
 
 import pytest
 
-from featurestore.store.control_store import ControlStore
-from featurestore.store.database import Store
+from featurestore.store.engine.control_store import ControlStore
+from featurestore.store.engine.database import Store
 from jobs.config import Settings, load_settings
 from jobs.trial.guardrail import update_trials
 from jobs.trial.lifecycle import TrialOptions, start_trial
 from jobs.trial.trial_store import list_statuses
-from tests.support.certificate import make_certificate
-from tests.support.cluster import Cluster
-from tests.support.installed import NAME, Installation
-from tests.support.sample_snapshot import LABELS
+from testbed.programs.certificate import make_certificate
+from testbed.programs.cluster import Cluster
+from testbed.programs.waiting import wait_until
+from tests.support.functions.stores import select
+from tests.support.real_cluster.installed import NAME, Installation
+from tests.support.real_cluster.webhook_cluster import PODS, WEBHOOKS, WebhookCluster
 from tests.support.service import FakeBackend, serve_app
-from tests.support.stores import select
-from tests.support.trial_evidence import store_pending_advised_pods
-from tests.support.waiting import wait_until
-from tests.support.webhook_cluster import PODS, WEBHOOKS, WebhookCluster
+from tests.support.services.sample_snapshot import LABELS
+from tests.support.services.trial_evidence import store_pending_advised_pods
 
 pytestmark = pytest.mark.cluster
 

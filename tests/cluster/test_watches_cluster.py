@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from featurestore.store import queries
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import queries
 from jobs.config import ClusterSettings, KubernetesSettings, Settings, StoreSettings
 from jobs.scheduler.status_writer import StatusWriter
 from jobs.watches.placement_recorder import HistoryWatches
-from tests.support.cluster import PODS, Cluster
-from tests.support.waiting import wait_until
+from testbed.programs.cluster import PODS, Cluster
+from testbed.programs.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

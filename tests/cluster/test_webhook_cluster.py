@@ -4,9 +4,9 @@ import uuid
 
 import pytest
 
-from tests.support.sample_snapshot import LABELS
-from tests.support.waiting import wait_until
-from tests.support.webhook_cluster import WebhookCluster, is_live
+from testbed.programs.waiting import wait_until
+from tests.support.real_cluster.webhook_cluster import WebhookCluster, is_live
+from tests.support.services.sample_snapshot import LABELS
 
 pytestmark = pytest.mark.cluster
 

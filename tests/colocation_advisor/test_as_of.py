@@ -12,16 +12,29 @@ import pytest
 
 from colocation_advisor import BadInput, FeatureStore, datasets
 from colocation_advisor.cli import main
-from featurestore.store import action_pods, imported_pods, queries, time_ranges
-from featurestore.store.analyst_views import HISTORIES, SOURCES
-from featurestore.store.arrivals import TRACKED_TABLES
-from featurestore.store.database import Store
-from featurestore.store.ingest import IMPORT_SOURCE, ingest
+from featurestore.store.engine import time_ranges
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import imported_pods
+from featurestore.store.tables import queries
+from featurestore.store.tables.arrivals import TRACKED_TABLES
+from featurestore.store.views.analyst_views import HISTORIES, SOURCES
+from featurestore.store.writes import action_pods
+from featurestore.store.writes.ingest import IMPORT_SOURCE, ingest
 from pipeline.records import Batch
-from tests.support.features import draw_runs, infer_nodes, learn_profiles, make_run, put_load
-from tests.support.stores import NOON, NOON_MS, minutes, put, rows, select
+from tests.support.functions.features import (
+    draw_runs,
+    draw_spans,
+    import_spans,
+    infer_nodes,
+    learn_profiles,
+    make_run,
+    put_load,
+    write_request,
+)
+from tests.support.functions.stores import NOON, NOON_MS, minutes, put, rows, select
 
 NODES = ("n1", "n2")
+TRACED_VIEWS = ("activations", "activation_features", "activation_overlaps")
 ACTION_POD = "openwhisk/wskow-invoker-00-1-guest-alpha"
 QUESTIONS = pd.DataFrame(
     [(NOON + minutes(minute), "abc"[minute % 3], NODES[minute % 2]) for minute in range(0, 200, 7)],
@@ -49,9 +62,14 @@ class History:
         self.runs = draw_runs(self.rng, 60, (*NODES, None))
         self.runs[0]["function"] = "guest/Pkg/alpha"  # Imported windows have it in lower case.
         self.trainings = 0
+        self.spans = draw_spans(self.rng)
 
     def draw_minutes(self):
         return self.rng.choice(10, 4, replace=False).tolist()
+
+    def draw_range(self):
+        times = [NOON + minutes(minute) for minute in sorted(self.rng.uniform(1, 10, 2))]
+        return {name: time for name, time in zip(("since", "until"), times, strict=True) if self.rng.random() < 0.5}
 
     def draw_runs(self):
         return [run for run in self.runs if self.rng.random() < 0.4]
@@ -65,6 +83,10 @@ class History:
             self.store, "east", Batch("activations", rows("activations", *runs)), collected=NOON, source=IMPORT_SOURCE
         )
         self.store.write(partial(imported_pods.link_functions, cluster="east"))
+
+    def collect_traces(self):
+        """Any span may arrive after the others of its request, or twice."""
+        import_spans(self.store, [line for line in self.spans if self.rng.random() < 0.5])
 
     def collect_windows(self):
         windows = [
@@ -162,7 +184,7 @@ def check_repeated_read(features, view, expected, outcomes, **times):
         if pd.Timestamp(since[1]) > times.get("until", pd.Timestamp(since[1])):
             return
         # Without its missing values, a column of whole numbers gets another type.
-        frame = read(features, view, since[1], **times)
+        frame = read(features, view, **times | {"since": since[1]})
         pd.testing.assert_frame_equal(frame, select_since(expected, since[1]), check_exact=True, check_dtype=False)
     else:
         outcomes["rows"] += len(frame)
@@ -171,13 +193,13 @@ def check_repeated_read(features, view, expected, outcomes, **times):
 
 def check_history(store, seed):
     history = History(store, seed)
-    until = NOON + minutes(history.rng.uniform(1, 10))
     answers = []
     for step in history.draw_steps():
         step()
         features = FeatureStore()
-        for view in history.rng.choice([*SOURCES, "add_features"], 3, replace=False):
-            limit = {"until": until} if view in HISTORIES and history.rng.random() < 0.3 else {}
+        views = history.rng.choice([*SOURCES, "add_features"], 3, replace=False)
+        for view in [*views, *(TRACED_VIEWS if step == history.collect_traces else ())]:
+            limit = history.draw_range() if view in HISTORIES else {}
             answers.append((view, read(features, view, **limit), limit | {"as_of": datetime.now(UTC)}))
         if step == history.expire:
             check_repeated_read(features, *answers[-1][:2], without_errors := Counter(), **answers[-1][2])
@@ -188,7 +210,7 @@ def check_history(store, seed):
     return outcomes
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(3))
 def test_any_order_of_changes_leaves_earlier_reads_alone(store, seed):
     assert check_history(store, seed)["rows"]
@@ -215,6 +237,19 @@ def test_a_correction_keeps_the_old_values(store, view, first, correction):
     getattr(history, correction)()
     assert len(before.merge(FeatureStore().read(view))) < len(before), "a row has changed"
     pd.testing.assert_frame_equal(FeatureStore().read(view, as_of=then), before)
+
+
+@pytest.mark.parametrize("view", TRACED_VIEWS[1:])
+def test_a_late_span_leaves_the_neighbours_of_an_earlier_read_alone(store, view):
+    sidecar, container = write_request(2, 0, 9, 10)
+    put(store, "activations", make_run("neighbour", 5, 6))
+    import_spans(store, [sidecar])
+    since = NOON + timedelta(seconds=4)
+    before = FeatureStore().read(view, since=since)
+    then = datetime.now(UTC)
+    import_spans(store, [container])
+    assert not FeatureStore().read(view, since=since).equals(before)
+    pd.testing.assert_frame_equal(FeatureStore().read(view, since=since, as_of=then), before)
 
 
 def test_old_versions_have_all_columns(store):

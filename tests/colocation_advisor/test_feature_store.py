@@ -20,15 +20,17 @@ from colocation_advisor import (
 )
 from colocation_advisor.cli import main
 from featurestore.features.exposure import to_matrix
-from featurestore.store import queries, time_ranges, training_data
-from featurestore.store.analyst_views import VIEW_NAMES
-from featurestore.store.database import Store
+from featurestore.store.engine import time_ranges
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import training_data
+from featurestore.store.tables import queries
+from featurestore.store.views.analyst_views import VIEW_NAMES
 from interference.functions.features.design_matrix import compute_exposure
 from interference.training.engines.base import TrainingData, TrainingOptions
 from interference.training.engines.slice_fit import prepare_data
 from pipeline.records import Period
-from tests.support.features import draw_runs, infer_nodes, learn_profiles, make_run, put_load
-from tests.support.stores import NOON, NOON_MS, minutes, put, select
+from tests.support.functions.features import draw_runs, infer_nodes, learn_profiles, make_run, put_load
+from tests.support.functions.stores import NOON, NOON_MS, minutes, put, select
 
 HOUR = timedelta(hours=1)
 
@@ -291,7 +293,7 @@ def test_a_missing_store_is_not_created(store):
     assert not store.path.exists()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_estimators_fit_the_frames_and_the_exports_have_the_same_rows(store, monkeypatch):
     monkeypatch.setattr(time_ranges, "ROWS_PER_READ", 1000)
     for kind, frame in (("activations", datasets.make_activations()), ("windows", datasets.make_windows())):

@@ -15,8 +15,8 @@ from colocation_advisor.server.metrics.model import training_metrics
 from interference.registry.snapshot_file import write_snapshot
 from jobs.config import Settings
 from jobs.runtime.status_files import STATUS_FILE, ScheduledJobStatus, SupervisorStatus, write_status
+from testbed.fakes.snapshots import snapshot, table
 from tests.support.service import FakeBackend, serve_app
-from tests.support.snapshots import snapshot, table
 
 NOW = datetime.now(UTC)
 CLASSES = {

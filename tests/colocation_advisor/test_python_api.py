@@ -109,7 +109,7 @@ def test_whole_numbers_may_be_floats() -> None:
         model.set_params(max_rows=900.5).fit(WINDOWS)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("model", "rows", "times"),
     [

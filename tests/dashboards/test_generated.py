@@ -11,7 +11,7 @@ import yaml
 from colocation_advisor.server.metrics import model
 from dashboards.generate import DIRECTORY, documents, render_files
 from dashboards.registry import DASHBOARDS
-from tests.support.dashboards import panels, queries, variables
+from tests.support.pages.dashboards import panels, queries, variables
 from tools.docgen import metrics
 
 BUILT: dict[str, dict[str, Any]] = {name: json.loads(text) for name, text in documents().items()}

@@ -6,11 +6,11 @@ from datetime import timedelta
 import pytest
 
 from dashboards.panels import GREEN
-from tests.support.dashboard_clusters import WEB, build_healthy_cluster, scrape, serve_history, source_row
-from tests.support.dashboards import panels
-from tests.support.panels import DOCUMENTS, PanelChecker, find_panel
-from tests.support.prometheus import needs_prometheus
-from tests.support.sample_findings import assessment, loss_row, pair, wait_row
+from testbed.programs.prometheus import needs_prometheus
+from tests.support.pages.dashboard_clusters import WEB, build_healthy_cluster, scrape, serve_history, source_row
+from tests.support.pages.dashboards import panels
+from tests.support.pages.panels import DOCUMENTS, PanelChecker, find_panel
+from tests.support.services.sample_findings import assessment, loss_row, pair, wait_row
 
 pytestmark = needs_prometheus
 

@@ -12,8 +12,8 @@ import yaml
 
 from jobs.config import Settings
 from jobs.streams.regions.operator_deployer import MANAGED_LABELS, METRICS_PORT
-from tests.support.dashboards import queries
-from tests.support.renderers import DEPLOY, find_program
+from testbed.programs.renderers import DEPLOY, find_program
+from tests.support.pages.dashboards import queries
 
 pytestmark = pytest.mark.slow
 CHART = DEPLOY / "chart"
@@ -346,12 +346,19 @@ def test_alerts_and_dashboards_link_to_the_ingress() -> None:
     assert Settings(**settings_table(objects)).alerts.slowdown_threshold == 1.5
     links = [rule["annotations"]["runbook_url"] for rule in rules["spec"]["groups"][1]["rules"] if "alert" in rule]
     assert [link.partition("/ui/")[0] for link in links] == 2 * ["https://advisor.example"]
-    [boards] = [item["data"] for item in objects if item["metadata"]["labels"].get("grafana_dashboard") == "1"]
+    maps = [item for item in objects if item["metadata"]["labels"].get("grafana_dashboard") == "1"]
+    boards = {name: text for item in maps for name, text in item["data"].items()}
     addresses = [json.loads(text)["templating"]["list"][-1]["query"] for text in boards.values()]
     assert addresses == 5 * ["https://advisor.example"]
     expressions = [query for text in boards.values() for query in queries(json.loads(text))]
     assert set(re.findall(r'\bjob=~"([^"]*)"', str(expressions))) == {pattern}
-    assert len(json.dumps(boards)) < 240 * 1024, "kubectl apply copies them into an annotation of at most 256 KiB"
+
+
+def test_dashboards_fit_into_the_annotation_of_kubectl_apply_with_the_longest_name() -> None:
+    objects = render(fullnameOverride="a" * 63, serviceMonitor=True, dashboards={"enabled": True})
+    maps = [item for item in objects if item["metadata"]["labels"].get("grafana_dashboard") == "1"]
+    assert len({item["metadata"]["name"] for item in maps}) == 5
+    assert max(len(json.dumps(item)) for item in maps) < 256 * 1024
 
 
 @pytest.mark.parametrize(
@@ -373,3 +380,15 @@ def test_alerts_name_the_aggressor_unless_teams_have_access(has_teams: bool, set
     texts = [str(rule["annotations"]) for rule in rules if "alert" in rule]
     prints_aggressor = [bool(re.search(r"abels\.(aggressor|named_cause)", text)) for text in texts]
     assert prints_aggressor == [is_named, is_named]
+
+
+def test_one_value_opens_the_writers_port_for_traces() -> None:
+    def list_open(objects: list[dict[str, Any]]) -> set[tuple[str, str]]:
+        return {
+            (item["kind"], item["metadata"]["name"]) for item in objects if "4318" in json.dumps(item.get("spec"))
+        }
+
+    objects = render(traces={"receive": True}, fullnameOverride="advisor")
+    assert list_open(objects) == {("Service", "advisor"), ("NetworkPolicy", "advisor")}
+    assert Settings(**settings_table(objects)).clusters[0].receives_traces
+    assert not list_open(render())

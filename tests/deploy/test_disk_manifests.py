@@ -8,7 +8,7 @@ import yaml
 
 from rules.disks.annotations import parse_affinities
 from rules.disks.reservations import encode_affinity_rules
-from tests.support.disks import ANNOTATIONS
+from tests.support.requirements.disks import ANNOTATIONS
 
 DEPLOY = Path(__file__).parents[2] / "deploy" / "disks"
 PATCH = yaml.safe_load((DEPLOY / "reservation-rules.yaml").read_text("utf-8"))

@@ -8,7 +8,7 @@ import kubernetes_validate
 import pytest
 from pydantic import ValidationError
 
-from tests.support.renderers import ALL_FEATURES, DEPLOY, find_program, render_chart, render_kustomize
+from testbed.programs.renderers import ALL_FEATURES, DEPLOY, find_program, render_chart, render_kustomize
 from tools.render_kustomize import render_files, strip_helm_fields
 
 VALUES = {"cert-manager": "certificates=certManager,serviceMonitor=true", "everything": ALL_FEATURES}

@@ -19,8 +19,8 @@ from pipeline.objects import workflow_from_mapping
 from rules.recommend import recommend
 from rules.view.policy_settings import Policy
 from rules.view.view import load_view
-from tests.support.renderers import CHART_OPTIONS, render_option
-from tests.support.scenarios import NOW, Scenario, node
+from testbed.fakes.scenarios import NOW, Scenario, node
+from testbed.programs.renderers import CHART_OPTIONS, render_option
 from tools.docgen import metrics
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
@@ -279,7 +279,7 @@ def test_every_file_in_the_settings_is_mounted(name: str) -> None:
     [container] = _pod_templates()[name]["spec"]["containers"]
     mounted = [mount["mountPath"] for mount in container["volumeMounts"]]
     settings = tomllib.loads(SETTINGS)
-    files = [*settings["store"].values(), *(entry for entry in settings["serve"].values() if isinstance(entry, str))]
+    files = [settings["store"]["path"], *(entry for entry in settings["serve"].values() if isinstance(entry, str))]
     files += [entry["value"] for entry in container["env"] if entry["name"].endswith("_FILE")]
     [config] = _objects("ConfigMap", "client-certificates")
     files += [value for value in config["data"].values() if value.startswith("/")]

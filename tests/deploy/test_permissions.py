@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from colocation_advisor.doctor import kubernetes_checks
-from tests.support.renderers import render_option
+from testbed.programs.renderers import render_option
 
 
 def granted_permissions(rules: Iterable[Any]) -> set[tuple[str, str, str]]:

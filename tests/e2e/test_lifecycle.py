@@ -3,6 +3,7 @@
 The test needs at least two schedulable nodes and a default storage class. It deletes the namespace colocation-system.
 """
 
+import base64
 import json
 import os
 import re
@@ -19,11 +20,13 @@ from typing import Any
 
 import pytest
 
-from tests.support import ports
-from tests.support.alert_link import METRIC, check_link_leads_to_fix
-from tests.support.pod_windows import REPORT, simulate_windows
-from tests.support.processes import terminating
-from tests.support.renderers import DEPLOY, find_program
+from testbed.programs import ports
+from testbed.programs.processes import terminating
+from testbed.programs.renderers import DEPLOY, find_program
+from tests.support.functions.traces import START, resource, span
+from tests.support.functions.traces import request as encode_request
+from tests.support.pages.alert_link import METRIC, check_link_leads_to_fix
+from tests.support.services.pod_windows import REPORT, simulate_windows
 
 pytestmark = pytest.mark.skipif("E2E_IMAGE" not in os.environ, reason="run the end-to-end test with `make e2e`")
 
@@ -40,6 +43,14 @@ while True:
     with latency.time():
         sum(range(50_000))
     time.sleep(0.2)
+"""
+#: Sends the spans in its third argument, as a Collector in another namespace would.
+SENDER = f"""
+import ssl, sys, urllib.request
+token, ca, spans = sys.argv[1:]
+headers = dict([("Authorization", "Bearer " + token), ("Content-Type", "application/json")])
+request = urllib.request.Request("https://{RELEASE}.{SYSTEM}.svc:4318/v1/traces", spans.encode(), headers)
+print(urllib.request.urlopen(request, context=ssl.create_default_context(cadata=ca), timeout=60).status)
 """
 SLEEP = ["sleep", "3600"]
 
@@ -181,18 +192,26 @@ def chart_options(prometheus_url: str) -> Iterator[list[str]]:
     values = f"image.repository={repository},image.tag={tag},prometheus.url={prometheus_url}"
     values += f",settings.advice.function_namespaces[0]={APPS}"
     # The default step of five minutes is longer than the history of a new cluster.
-    yield [str(DEPLOY / "chart"), "--set-string", f"{values},settings.schedule.step=30s"]
+    yield [
+        str(DEPLOY / "chart"),
+        "--set-string",
+        f"{values},settings.schedule.step=30s",
+        "--set",
+        "traces.receive=true",
+    ]
     helm("uninstall", "--ignore-not-found")
     run("kubectl", "delete", "namespace", SYSTEM, APPS, "--ignore-not-found")
 
 
 def test_install_upgrade_and_reinstall(chart_options: list[str]) -> None:
-    with step("start a service, a CPU hog and a function"):
+    with step("start a service, a CPU hog and functions"):
         service = deploy(pod_template("service", ["python", "-c", SERVICE]), replicas=2)
         nodes = sorted({pod["spec"]["nodeName"] for pod in service})
         assert len(nodes) == 2, "the cluster needs two schedulable nodes"
         create_pod(pod_template("hog", ["sh", "-c", "while :; do :; done"], nodeName=nodes[0]))
-        create_pod(function_pod("resident", nodeName=nodes[1]))
+        # Equal nodes need no terms, so these must stay unequal when a new function joins the other one.
+        for name in ("resident", "second-resident", "third-resident"):
+            create_pod(function_pod(name, nodeName=nodes[1]))
 
     with step("install"):
         helm("install", *chart_options, "--create-namespace", "--wait")
@@ -204,6 +223,9 @@ def test_install_upgrade_and_reinstall(chart_options: list[str]) -> None:
         poll(collects_windows)
         colocate("learn")
         assert f"{APPS}/deployment/service" in json.dumps(colocate("workloads"))
+
+    with step("send spans"):
+        check_spans_arrive(service[0])
 
     with step("helm test"):
         poll(lambda: attempt_colocate("doctor").returncode == 0)  # It fails until the new pods have usage.
@@ -284,6 +306,23 @@ def sign_in() -> Iterator[Callable[[str], str]]:
     with terminating(process := subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)):
         assert process.stdout is not None and b"Forwarding" in process.stdout.readline()
         yield get
+
+
+def check_spans_arrive(pod: dict[str, Any]) -> None:
+    """A pod sends a span to the writer's Service, with the token and the CA that the guide names."""
+    token, ca = (
+        base64.b64decode(
+            json.loads(kubectl("get", "secret", f"{RELEASE}-{name}", "-o", "json"))["data"][key]
+        ).decode()
+        for name, key in (("tokens", "traces"), ("tls", "ca.crt"))
+    )
+    name = pod["metadata"]["name"]
+    origin = resource("service", namespace=APPS, pod=name, node=pod["spec"]["nodeName"])
+    start_ms = 1000 * (time.time() - START.timestamp() - 1)
+    spans = encode_request(origin, span(1, start_ms, start_ms + 50))
+    assert kubectl("exec", name, "--", "python", "-c", SENDER, token, ca, spans, namespace=APPS).strip() == "200"
+    colocate("collect", "traces")
+    assert colocate("sql", "SELECT function FROM activations") == [{"function": f"{APPS}/service.run"}]
 
 
 def check_invalid_settings(chart_options: list[str]) -> None:

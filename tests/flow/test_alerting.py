@@ -18,20 +18,20 @@ from dashboards.generate import RULES
 from diagnosis.problems.published import read_findings
 from diagnosis.team_access.namespaces import make_alias
 from featurestore.records.findings import NoisyNeighbour
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.registry.snapshot_file import load_snapshot
 from jobs.config import Settings
 from jobs.history.learn import run_training
 from jobs.runtime.request_counters import ServerCounters
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.records import Period
-from tests.support import ports
-from tests.support.history import BEGIN, ingest_rows
-from tests.support.http_server import Reply, serve_http
-from tests.support.pod_windows import CART, REPORT, simulate_windows
-from tests.support.processes import terminating
-from tests.support.prometheus import needs_prometheus, start_prometheus
-from tests.support.waiting import wait_until
+from testbed.fakes.http_server import Reply, serve_http
+from testbed.programs import ports
+from testbed.programs.processes import terminating
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from testbed.programs.waiting import wait_until
+from tests.support.functions.history import BEGIN, ingest_rows
+from tests.support.services.pod_windows import CART, REPORT, simulate_windows
 
 ALERTMANAGER = shutil.which("prometheus-alertmanager") or shutil.which("alertmanager")
 pytestmark = [
@@ -86,6 +86,7 @@ def received(exporter, tmp_path):
             yield alerts
 
 
+@pytest.mark.extended
 def test_a_new_aggressor_alerts_once_and_resolves_after_the_fix(exporter, received, tmp_path):
     settings = Settings(store={"path": tmp_path / "history.duckdb"})
 

@@ -91,6 +91,7 @@ def write_csv(tmp_path, rows):
     return str(file)
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize("name", HISTORIES)
 def test_no_unsupported_estimate_is_reported(colocate, tmp_path, name):
     rows, without_estimate = HISTORIES[name]
@@ -110,7 +111,7 @@ def test_no_unsupported_estimate_is_reported(colocate, tmp_path, name):
             assert row[number] == "" or math.isfinite(float(row[number]))
         # Nothing interferes in any of these histories.
         assert row["slowdown"] == "" or float(row["low"]) <= 0.05, pair
-        assert row["slowdown"] == "" or float(row["probability"]) < 0.9, pair
+        assert row["probability"] == "" or float(row["probability"]) < 0.9, pair
         if row["victim"].removeprefix("guest/") in without_estimate:
             assert row["status"] in ("unknown", "predicted"), pair
     profiles = list(csv.DictReader(io.StringIO(colocate("workloads", "-o", "csv")[1])))

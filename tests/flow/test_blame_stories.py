@@ -12,7 +12,7 @@ from benchmarks.histories.product import connect
 from pipeline.node_timeline import NodeSeries as N
 from pipeline.node_timeline import PodSeries as P
 from pipeline.node_timeline import ReportedStatus
-from tests.support.incident_nodes import (
+from testbed.sketches.incident_nodes import (
     GIB,
     RawSeries,
     SketchedNode,
@@ -75,6 +75,7 @@ def stage(tmp_path: Path) -> Stage:
     return Stage(tmp_path)
 
 
+@pytest.mark.extended
 def test_heaps_that_grow_together_all_get_requests(stage: Stage) -> None:
     names = [f"java/deployment/app{number}" for number in range(6)]
     pods = [stage.add(name, np.interp(STEPS, [36, EVENT], [1, 4])) for name in names]
@@ -87,6 +88,7 @@ def test_heaps_that_grow_together_all_get_requests(stage: Stage) -> None:
     assert sorted(change["target"] for change in changes if "4608Mi" in change["summary"]) == names
 
 
+@pytest.mark.extended
 def test_a_steady_writer_fills_the_root_disk(stage: Stage) -> None:
     stage.add("logging/statefulset/loki")[P.WRITTEN_BYTES][:] = 2e6
     stage.n1.series[N.SPACE_TOTAL] = np.full(len(STEPS), 100.0 * GIB)
@@ -96,6 +98,7 @@ def test_a_steady_writer_fills_the_root_disk(stage: Stage) -> None:
     assert (accused, scan["incidents"][0]["suspects"]) == ({"logging/statefulset/loki"}, [])
 
 
+@pytest.mark.extended
 def test_pods_that_start_together_are_one_group(stage: Stage) -> None:
     start_up = slice(EVENT, EVENT + 8)
     for number in range(8):
@@ -113,6 +116,7 @@ def test_pods_that_start_together_are_one_group(stage: Stage) -> None:
     assert (stagger["title"].split()[0], stagger["restarts"], probe["kind"]) == ("Stagger", [], "relax_probe")
 
 
+@pytest.mark.extended
 def test_a_flood_of_logs_does_not_accuse_the_shipper(stage: Stage) -> None:
     for node in stage.nodes:
         shipper = node.add("logging/daemonset/fluent-bit", is_service=False)
@@ -131,6 +135,7 @@ def test_a_flood_of_logs_does_not_accuse_the_shipper(stage: Stage) -> None:
     assert {each["resource"] for each in scan["incidents"] + scan["findings"]} == {"disk"}
 
 
+@pytest.mark.extended
 def test_a_newcomer_within_its_request_is_not_accused(stage: Stage) -> None:
     stage.evict(stage.add("data/deployment/hoarder", 20))
     stage.add("shop/deployment/newcomer", 4, request=5).remove(STEPS < EVENT - 2)
@@ -151,6 +156,7 @@ def test_a_frozen_node_evicts_nobody(stage: Stage) -> None:
     assert "lost with the node" in text and "for 15 min" in text and "evicted" not in text
 
 
+@pytest.mark.extended
 def test_joint_crashes_are_one_incident_of_the_node(stage: Stage) -> None:
     for number in range(5):
         pod, _ = (node.add(f"apps/deployment/app{number}") for node in stage.nodes[:2])
@@ -162,6 +168,7 @@ def test_joint_crashes_are_one_incident_of_the_node(stage: Stage) -> None:
     assert [len(victim["disruptions"]) for victim in incident["victims"]] == [3] * 5
 
 
+@pytest.mark.extended
 def test_a_sidecar_that_jumps_to_its_limit_is_named(stage: Stage) -> None:
     stage.add("data/deployment/loader", np.interp(STEPS, [EVENT - 20, EVENT - 5], [1, 21.2]), request=22)
     sidecar = SketchedNode("n1", len(STEPS))

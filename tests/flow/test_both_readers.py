@@ -8,16 +8,16 @@ import numpy as np
 import pytest
 
 from featurestore.records.incidents import Incident
-from featurestore.store.database import Store
-from featurestore.store.incident_queries import read_incidents
+from featurestore.store.engine.database import Store
+from featurestore.store.tables.incident_queries import read_incidents
 from jobs.config import load_settings
 from jobs.history import collect
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.errors import PermanentError
 from pipeline.node_timeline import PodSeries
 from pipeline.records import Series
-from tests.support.incident_nodes import START, SketchedNode, export_series, format_samples
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from testbed.sketches.incident_nodes import START, SketchedNode, export_series, format_samples
 
 pytestmark = [pytest.mark.slow, pytest.mark.prometheus, needs_prometheus]
 
@@ -54,6 +54,7 @@ def collect_until(hour: float, url: str, directory: Path, setting: str = "") -> 
     return store, incident
 
 
+@pytest.mark.extended
 def test_collections_follow_an_incident_until_a_resize_ends_it(url: str, tmp_path: Path) -> None:
     for hour in (3, 4, 5):
         store, incident = collect_until(hour, url, tmp_path)

@@ -8,7 +8,6 @@ import msgspec
 import numpy as np
 import pytest
 
-from benchmarks.histories.cluster import HOUR, MINUTE, STEP_S, SketchedCluster, to_time
 from benchmarks.histories.product import Product, connect
 from colocation_advisor.report.selection import build_selection
 from colocation_advisor.server.metrics.alerts import AlertSeries
@@ -17,7 +16,8 @@ from featurestore.snapshot import Snapshot
 from interference.registry.snapshot_file import load_snapshot
 from jobs.config import load_settings
 from pipeline.node_timeline import PodSeries
-from tests.support.incident_nodes import RawSeries
+from testbed.sketches.cluster import HOUR, MINUTE, STEP_S, SketchedCluster, to_time
+from testbed.sketches.incident_nodes import RawSeries
 
 pytestmark = pytest.mark.slow
 
@@ -128,6 +128,7 @@ def test_an_incident_beside_one_of_two_replicas_is_found_from_the_latency_of_the
     assert answer["breakdown"]["summary"].endswith("an incident on n3 at that time. Suspect: lab/solver.")
 
 
+@pytest.mark.extended
 def test_a_call_between_namespaces_shows_neither_team_the_other(tmp_path: Path) -> None:
     database = "data/deployment/db"
     with connect(tmp_path, build_shop(database)) as product:
@@ -162,6 +163,7 @@ def test_a_call_between_namespaces_shows_neither_team_the_other(tmp_path: Path) 
     assert links["evil"] == dependency["id"]
 
 
+@pytest.mark.extended
 def test_the_proof_of_a_fix_gives_the_latency_of_the_callers(tmp_path: Path) -> None:
     series = build_shop("shop/deployment/db", slice(2 * HOUR, 2 * HOUR + 15 * MINUTE), is_fixed=True)
     with connect(tmp_path, series) as product:
@@ -176,6 +178,7 @@ def test_the_proof_of_a_fix_gives_the_latency_of_the_callers(tmp_path: Path) -> 
     assert "Of its callers," in text
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize(("database", "is_victim"), [("shop/deployment/db", True), ("data/deployment/db", False)])
 def test_without_pressure_only_a_confirmed_call_shows_harm_to_the_callee(
     tmp_path: Path, database: str, is_victim: bool

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from featurestore.store.database import Store
-from tests.support.fake_cluster import KEY, FakeCluster, fake_cluster
-from tests.support.http_server import Reply
-from tests.support.kube_server import status
+from featurestore.store.engine.database import Store
+from testbed.fakes.fake_cluster import KEY, FakeCluster, fake_cluster
+from testbed.fakes.http_server import Reply
+from testbed.fakes.kube_server import status
 
 SOURCES = ("nodes", "workflows", "placements", "disks", "regions", "usage", "activations")
 
@@ -78,6 +78,7 @@ def test_next_collection_finds_late_records(cluster: FakeCluster) -> None:
     assert count_rows(cluster)["activations"] == 501
 
 
+@pytest.mark.extended_cases
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "reason"),
@@ -113,7 +114,7 @@ def test_api_server_failure_affects_only_its_objects(cluster: FakeCluster) -> No
     assert (counts["node_specs"], counts["placements"], counts["activations"]) == (0, 0, 500)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_openwhisk_failure_affects_only_activations(tmp_path: Path) -> None:
     with fake_cluster(tmp_path, faults=["error"] * 200) as cluster:
         result = cluster.colocate("collect", "-o", "json")

@@ -14,10 +14,10 @@ from jobs import config
 from jobs.config import DiskSettings, ServeSettings
 from jobs.config.feature_settings import StreamsSettings
 from pipeline.collectors.windows.cluster_selection import SeveralClusters
-from tests.support.fake_cluster import FakeCluster, fake_cluster, node
-from tests.support.http_server import Reply
-from tests.support.kube_server import status
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from testbed.fakes.fake_cluster import FakeCluster, fake_cluster, node
+from testbed.fakes.http_server import Reply
+from testbed.fakes.kube_server import status
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
 
 
 @pytest.fixture

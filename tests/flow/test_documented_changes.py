@@ -10,11 +10,11 @@ import yaml
 from colocation_advisor.cli.main import main
 from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
+from testbed.fakes.fake_cluster import node
+from testbed.fakes.kube_api import KubeApi, serving
+from testbed.fakes.region_jobs import JobFixture, free_udp_port
+from testbed.fakes.region_operators import ThreadOperator
 from tests.support.documented_commands import DOCUMENTED, ROOT, split_command
-from tests.support.fake_cluster import node
-from tests.support.kube_api import KubeApi, serving
-from tests.support.region_jobs import JobFixture, free_udp_port
-from tests.support.region_operators import ThreadOperator
 
 NODES, PODS = "/api/v1/nodes", "/api/v1/namespaces/default/pods"
 CONFIG = """

@@ -17,8 +17,8 @@ import pytest
 import typer
 
 from colocation_advisor.cli.main import create_app, main
+from testbed.fakes.fake_cluster import FakeCluster, fake_cluster
 from tests.support.documented_commands import COMMANDS, DOCUMENTED, ROOT, split_command
-from tests.support.fake_cluster import FakeCluster, fake_cluster
 from tools.docgen.commands import OUTPUT_FIELDS
 
 #: Commands that work against the fake cluster.

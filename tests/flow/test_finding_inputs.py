@@ -8,11 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.histories.checks import LOSS_TOLERANCE, index_findings
-from benchmarks.histories.cluster import HOG, HOUR, MINUTE, WEB, Key, SketchedCluster, to_time
 from benchmarks.histories.product import Product, connect
-from tests.support import kube_server
-from tests.support.plan_clusters import build_nodes, list_by_path, workload
-from tests.support.sample_incidents import build_kill
+from testbed.fakes import kube_server
+from testbed.fakes.plan_clusters import build_nodes, list_by_path, workload
+from testbed.sketches.cluster import HOG, HOUR, MINUTE, WEB, Key, SketchedCluster, to_time
+from tests.support.services.sample_incidents import build_kill
 
 pytestmark = pytest.mark.slow
 
@@ -74,6 +74,7 @@ def test_a_deleted_culprit_keeps_its_finding_and_is_not_patched(tmp_path: Path) 
     assert HOG not in [change["target"] for action in report["plan"] for change in action["changes"]]
 
 
+@pytest.mark.extended
 def test_5000_occurrences_are_one_finding_in_a_short_report(tmp_path: Path) -> None:
     sample = build_kill()
     culprits = [replace(sample.culprits[0], workload=HOG)]

@@ -11,15 +11,15 @@ import numpy as np
 import pytest
 
 from benchmarks.histories.checks import LOSS_TOLERANCE, index_findings, list_workloads
-from benchmarks.histories.cluster import CART, CROWD, HOG, HOUR, MINUTE, WEB, Key, SketchedCluster, to_time
-from benchmarks.histories.generator import Ending, History, Mechanism, Story, play_history
 from benchmarks.histories.product import Document, Product, connect
 from diagnosis.incidents.procedure import find_incidents
 from diagnosis.incidents.steps import find_runs
 from diagnosis.problems.published import NO_PLAN_NOTE
 from jobs import assessment
 from pipeline.node_timeline import PodSeries
-from tests.support.incident_nodes import GIB, draw_bursts, drop_period
+from testbed.sketches.cluster import CART, CROWD, HOG, HOUR, MINUTE, WEB, Key, SketchedCluster, to_time
+from testbed.sketches.generator import Ending, History, Mechanism, Story, play_history
+from testbed.sketches.incident_nodes import GIB, draw_bursts, drop_period
 
 pytestmark = pytest.mark.slow
 COMPUTE = Key(WEB, HOG, "compute")
@@ -94,6 +94,7 @@ class TestKillsAfterACpuFix:
         with connect(tmp_path, cluster.export()) as product:
             yield product
 
+    @pytest.mark.extended
     def test_need_an_action(self, product: Product) -> None:
         product.collect(12 * HOUR)
         product.learn(12 * HOUR)
@@ -102,6 +103,7 @@ class TestKillsAfterACpuFix:
             assert index_findings(report)[MEMORY]["harm"]["kills"] == 3
             assert list_actions(report, MEMORY)
 
+    @pytest.mark.extended
     def test_are_new_to_a_baseline_with_the_slowdown(self, product: Product, tmp_path: Path) -> None:
         baseline = save_baseline(product, 6 * HOUR, tmp_path)
         result = product.scan(6 * HOUR, 12 * HOUR, "--baseline", baseline, "--fail-on-new")
@@ -109,6 +111,7 @@ class TestKillsAfterACpuFix:
         assert list_actions(result.parse(), MEMORY)
 
 
+@pytest.mark.extended
 def test_a_burst_that_lands_on_another_node_is_no_fix(tmp_path: Path) -> None:
     cluster = SketchedCluster(6)
     cluster.place(CART, "n3", is_service=True)[PodSeries.RSS][:] = 0.1 * GIB
@@ -125,6 +128,7 @@ def test_a_burst_that_lands_on_another_node_is_no_fix(tmp_path: Path) -> None:
     assert outcome["id"] == finding["id"]
 
 
+@pytest.mark.extended
 def test_a_change_is_a_fix_from_the_return_of_the_load_until_the_next_kill(tmp_path: Path) -> None:
     cluster = SketchedCluster(6)
     cluster.kill(HOG, WEB, 90 * MINUTE)
@@ -141,6 +145,7 @@ def test_a_change_is_a_fix_from_the_return_of_the_load_until_the_next_kill(tmp_p
     assert course == [("active", True), ("changed", False), ("changed", False), ("fixed", False), ("active", True)]
 
 
+@pytest.mark.extended
 def test_a_partial_fix_holds_across_hours_and_trainings_until_the_slowdown_returns(tmp_path: Path) -> None:
     """A request lowers +300 % to +60 % at 5:20, and is rolled back at 9:00."""
     story = Story(Mechanism.SLOWDOWN, Ending.RELAPSE, turn=320 * MINUTE, residual=0.6)
@@ -154,6 +159,7 @@ def test_a_partial_fix_holds_across_hours_and_trainings_until_the_slowdown_retur
     assert [each["receipt"]["remaining"] for each in course[:4]] == pytest.approx(4 * [0.6], abs=0.1)
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize(("residual", "state"), [(0.6, "fixed"), (3.0, "active")])
 def test_a_request_is_tested_within_the_incident_that_it_interrupts(
     tmp_path: Path, residual: float, state: str
@@ -181,6 +187,7 @@ def test_a_lost_cache_during_a_burst_does_not_undo_a_cpu_fix(tmp_path: Path) -> 
     assert read_states(scan_cluster(cluster, tmp_path)) == {COMPUTE: "fixed", Key(WEB, CART, "memory"): "active"}
 
 
+@pytest.mark.extended
 def test_two_kills_at_constant_latency_are_no_slowdown_and_one_finding_in_each_format(tmp_path: Path) -> None:
     cluster = SketchedCluster(6)
     cluster.kill(HOG, WEB, 2 * HOUR)
@@ -228,6 +235,7 @@ def plant_three_victims(resource: str) -> SketchedCluster:
     return cluster
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("resource", ["memory", "conntrack"])
 def test_each_lost_second_counts_once(tmp_path: Path, resource: str) -> None:
     with connect(tmp_path, plant_three_victims(resource).export()) as product:
@@ -246,6 +254,7 @@ def test_the_breakdown_of_a_workload_agrees_with_its_incident(tmp_path: Path) ->
     assert sum(lost_s.values()) == pytest.approx(4320, rel=LOSS_TOLERANCE)
 
 
+@pytest.mark.extended
 def test_none_of_eight_equal_pods_is_accused_or_cleared(tmp_path: Path) -> None:
     cluster = play_history(History([Story(Mechanism.CROWDING)]))
     report = scan_cluster(cluster, tmp_path)
@@ -275,6 +284,7 @@ class TestAnOutageOfTenHours:
     def test_is_not_over_in_a_scan(self, product: Product) -> None:
         self.check_report(product.scan(0, 14 * HOUR - MINUTE).parse(), 10, None)
 
+    @pytest.mark.extended
     def test_is_one_incident_in_the_service_until_it_ends(self, product: Product) -> None:
         for hour in (5, 8, 13):
             product.collect(hour * HOUR)
@@ -293,6 +303,7 @@ def test_an_outage_that_is_older_than_the_data_has_suspects(tmp_path: Path) -> N
     assert [(victim["workload"], victim["harm"]) for victim in incident["victims"]] == [(WEB, ["errors"])]
 
 
+@pytest.mark.extended
 def test_an_outage_that_goes_on_after_a_gap_counts_each_error_once(tmp_path: Path) -> None:
     cluster = SketchedCluster(4)
     cluster.fill_conntrack(HOG, [WEB], slice(HOUR, None))
@@ -325,6 +336,7 @@ def test_a_kill_during_an_outage_hides_no_errors() -> None:
     assert [incident.victims[0].failed_requests for incident in incidents] == [10 * 600, 0]
 
 
+@pytest.mark.extended
 def test_a_refilled_gap_is_searched_and_later_incidents_remain(tmp_path: Path) -> None:
     cluster = SketchedCluster(6)
     cluster.kill(HOG, WEB, 2 * HOUR)

@@ -42,6 +42,7 @@ def crowded_runs(n_culprits, rng):
     return rows, np.mean(factors) - 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("n_culprits", "are_found"), [(8, True), (60, False), (400, False)])
 def test_many_small_culprits_are_one_problem_with_the_whole_loss(tmp_path, n_culprits, are_found):
     rows, truth = crowded_runs(n_culprits, np.random.default_rng(0))
@@ -69,7 +70,9 @@ def test_a_pair_that_never_met_has_about_the_product_of_its_factors(tmp_path):
     assert (pair.verdict, pair.reason, pair.slowdown) == ("unknown", "predicted", pytest.approx(product, rel=0.15))
     assert pair.slowdown == pytest.approx(0.5, abs=0.1)
     [explained] = json.loads(run_command(tmp_path, "interference", "w/cache-n1", "w/only-n2", "-o", "json"))
-    assert explained["slowdown"] == pytest.approx(pair.slowdown)
+    assert [explained[name] for name in ("slowdown", "low", "high")] == pytest.approx(
+        [pair.slowdown, pair.low, pair.high]
+    )
 
 
 def share_cores(starts, work, cores):
@@ -89,6 +92,7 @@ def share_cores(starts, work, cores):
     return ends
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("rate", "burst"), [(2.8, 0), (0.3, 40)])
 def test_time_lost_on_full_nodes_is_listed_with_their_capacity(tmp_path, rate, burst):
     """Runs of 1 s share four cores. They arrive at random, or also in rare bursts."""
@@ -104,7 +108,7 @@ def test_time_lost_on_full_nodes_is_listed_with_their_capacity(tmp_path, rate, b
         work_s += work.sum()
     report = Advisor(tmp_path, rows).report
     [problem] = report["problems"]
-    assert "full nodes (full at about 4 runs at once)" in problem["title"]
+    assert "full nodes" in problem["title"] and "full at about 4 runs at once" in problem["details"]
     assert sum(each["request_s"] for each in report["other_causes"]) == pytest.approx(lost_s, rel=0.2)
     assert report["findings"] == []
     assert report["plan"][problem["action"]]["kind"] == "add_nodes"
@@ -136,6 +140,7 @@ def repeat(function, length_s, noise=0.1, every_s=5.0, delay_s=0.0):
     return [(function, at, at + length_s * rng.lognormal(0, noise), "n1") for at in starts]
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize(
     ("rows", "columns", "reason"),
     [
@@ -161,10 +166,14 @@ def test_a_slower_version_and_twins_accuse_nobody(tmp_path):
     victim = repeat("w/a", 1) + repeat("w/a", 2, delay_s=1500)
     twins = [row for name in ("w/b", "w/c") for row in repeat(name, 4, noise=0, every_s=7, delay_s=1500)]
     advisor = Advisor(tmp_path, victim + twins, version=lambda runs: np.where(runs["start"] < 1500, "1", "2"))
-    assert advisor.report["findings"] == advisor.report["problems"] == []
+    [problem] = advisor.report["problems"]
+    assert (problem["victims"], problem["culprits"], problem["suspects"]) == (["w/a"], [], [])
+    assert advisor.report["findings"] == []
+    assert "the version 1 → 2" in problem["details"]
     assert set(advisor.workloads["interference_class"]) == {"unknown"}
 
 
+@pytest.mark.extended
 def test_imported_usage_gives_a_resource_class(tmp_path):
     advisor = Advisor(tmp_path, repeat("w/a", 1) + repeat("w/b", 1) + repeat("w/c", 1))
     (tmp_path / "usage.csv").write_text("function,cpu_cores,memory_bytes\nw/a,1.5,2e8\nw/b,0.05,4e9\n")

@@ -17,9 +17,9 @@ from interference.registry.snapshot_file import load_snapshot
 from jobs.config import load_settings
 from jobs.history import collect
 from pipeline.node_timeline import PodSeries
-from tests.support.incident_nodes import GIB, START, RawSeries, SketchedNode, export_series, format_samples
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from testbed.sketches.incident_nodes import GIB, START, RawSeries, SketchedNode, export_series, format_samples
 from tests.support.metrics import list_alert_labels
-from tests.support.prometheus import needs_prometheus, start_prometheus
 
 pytestmark = [pytest.mark.slow, pytest.mark.prometheus, needs_prometheus]
 WEB = "shop/deployment/web"
@@ -69,6 +69,7 @@ def without_cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("KUBECONFIG", str(tmp_path / "missing"))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [{}, {"workload": "shop/web"}])
 def test_a_few_minutes_show_the_whole_leak_and_only_the_genuine_one(url: str, tmp_path: Path, options: dict) -> None:
     for end in (120, 900):  # The second scan uses the cache.
@@ -80,6 +81,7 @@ def test_a_few_minutes_show_the_whole_leak_and_only_the_genuine_one(url: str, tm
         assert [each["harm"]["kills"] for each in document["findings"]] == [1]
 
 
+@pytest.mark.extended
 def test_a_culprit_fails_the_scan_unless_the_baseline_has_it(
     url: str, tmp_path: Path, capsys: pytest.CaptureFixture
 ) -> None:

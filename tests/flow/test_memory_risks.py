@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 import pyarrow as pa
 
-from colocation_advisor.report.terminal import render_details
+from colocation_advisor.report.render.terminal import render_details
 from diagnosis.problems.published import encode_plan, read_plan
 from diagnosis.team_access.namespaces import Namespace, restrict_snapshot
 from featurestore.records.findings import Findings
@@ -14,11 +14,11 @@ from jobs.config import PrometheusSettings, client_factories
 from pipeline.collectors.memory_peaks import read_allocatable, read_held_peak
 from pipeline.records import Period
 from pipeline.schemas import WINDOWS
-from tests.support.assessments import complete_findings, list_incident_findings
-from tests.support.plan_clusters import HOG, WEB, build_cluster, workload
-from tests.support.prometheus import needs_prometheus, start_prometheus
-from tests.support.sample_incidents import build_kill
-from tests.support.scenarios import GIB, Scenario
+from testbed.fakes.plan_clusters import HOG, WEB, build_cluster, workload
+from testbed.fakes.scenarios import GIB, Scenario
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from tests.support.services.assessments import complete_findings, list_incident_findings
+from tests.support.services.sample_incidents import build_kill
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 CONTAINER = {"name": "app", "resources": {"requests": {"memory": "1Gi"}}}

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from benchmarks.simulated import function_name, write_history
-from benchmarks.simulation import cluster
 from colocation_advisor.cli import main
+from testbed.simulation import cluster
 
 SETTING = cluster.ScenarioConfig(functions=10, nodes=3, activations=6_000, hosts=2, renewed=0.0, throttled=0.0)
 

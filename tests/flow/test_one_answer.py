@@ -13,7 +13,6 @@ import pandas as pd
 import pytest
 from typer.testing import CliRunner
 
-from benchmarks.histories.cluster import HOG, HOUR, MINUTE, WEB, SketchedCluster, to_time
 from benchmarks.histories.product import connect
 from colocation_advisor import analyze, scan
 from colocation_advisor.cli.main import create_app
@@ -24,10 +23,11 @@ from jobs.config import load_settings
 from jobs.history.incident_search import IncidentSearch, search_windows
 from pipeline.collectors.windows.counters import to_datetime
 from pipeline.records import Period
-from tests.support.openmetrics import MetricHistory
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from testbed.sketches.cluster import HOG, HOUR, MINUTE, WEB, SketchedCluster, to_time
 from tests.support.service import FakeBackend, serve_app
-from tests.support.small_cluster import CPU, HTTP, START
+from tests.support.services.openmetrics import MetricHistory
+from tests.support.services.small_cluster import CPU, HTTP, START
 
 pytestmark = pytest.mark.slow
 
@@ -84,6 +84,7 @@ def incidents_from_windows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(IncidentSearch, "run", search)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("incidents_from_windows")
 def test_scan_findings_http_and_python_agree(cluster: ScanSettings, tmp_path: Path) -> None:
     options = {"days": cluster.days, "until": cluster.until, "kubeconfig": cluster.kubeconfig}
@@ -142,6 +143,7 @@ def test_scan_and_service_agree_on_why_a_service_was_slow(tmp_path: Path) -> Non
         assert answer["plan"][problem["action"]]["title"] == whole["plan"][0]["title"]
 
 
+@pytest.mark.extended
 @needs_prometheus
 def test_scan_and_training_agree_on_a_history_of_several_slices(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

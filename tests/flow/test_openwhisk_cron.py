@@ -14,15 +14,16 @@ from colocation_advisor.demo.fake_servers import serve_with_login
 from colocation_advisor.demo.recording import Recording
 from colocation_advisor.demo.replay_environment import replay
 from colocation_advisor.demo.run import collect_and_learn
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from jobs.config import Settings, load_settings
 from jobs.history import collect
-from tests.support.activations import activation
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from tests.support.functions.activations import activation
 
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize("lag", ["query", "collection"])
 def test_stale_lists_lose_no_record(lag, tmp_path):
     start = datetime(2026, 1, 5, tzinfo=UTC)
@@ -71,6 +72,7 @@ def test_long_activations_are_collected_after_their_end(tmp_path):
     assert rows == [0, 0, 0, 1, 0, 0, 0, 0, 1]
 
 
+@pytest.mark.extended
 @needs_prometheus
 @pytest.mark.prometheus
 def test_pods_between_two_collections_come_from_prometheus(own_inputs, tmp_path):

@@ -41,7 +41,7 @@ sys.addaudithook(protect_open_files)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_scan_doctor_and_demo_need_no_posix_calls(repository: Path, tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(_SITE_CUSTOMIZE)
     result = subprocess.run(

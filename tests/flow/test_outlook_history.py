@@ -9,7 +9,7 @@ import pandas as pd
 import pytest
 
 from colocation_advisor.cli import main
-from tests.support.scenarios import GIB
+from testbed.fakes.scenarios import GIB
 
 pytestmark = pytest.mark.slow
 
@@ -60,7 +60,7 @@ def list_risks(capsys, memory, name="new"):
     assert main(["recommend", "-f", "deployment.json", "-o", "json"]) == 0
     [recommendation] = json.loads(capsys.readouterr().out)
     outlook = recommendation["outlook"]
-    assert outlook["answer"] == ("risky" if outlook["risks"] else "yes")
+    assert outlook["answer"] == ("risky" if outlook["risks"] else "unknown")
     return [(risk["kind"], risk["workload"]) for risk in outlook["risks"]]
 
 
@@ -71,17 +71,20 @@ def test_peak_of_a_cron_job_counts_between_its_runs(capsys):
     assert list_risks(capsys, "7Gi") == []
 
 
+@pytest.mark.extended
 def test_peak_outlasts_the_pod_that_reached_it(capsys):
     names = np.where(MINUTE < 230, "hog-7d9f8c6b54-bbbbb", "hog-7d9f8c6b54-ccccc")
     learn(web("n1"), {"workload": HOG, "pod": names, "memory_bytes": GIB * (1 + 23 * FIRST_TEN_MINUTES)})
     assert list_risks(capsys, "16Gi") == [("memory", HOG)]
 
 
+@pytest.mark.extended
 def test_imported_pod_has_its_peak(capsys):
     learn(web("n1"), {"workload": HOG, "pod": "hog", "memory_bytes": 24 * GIB})
     assert list_risks(capsys, "16Gi") == [("memory", HOG)]
 
 
+@pytest.mark.extended
 def test_node_that_work_outside_pods_fills_is_a_risk_for_its_victim(capsys):
     is_full = MINUTE >= 180
     busy = {"node_busy_ratio": 0.08 + 0.92 * is_full}

@@ -14,6 +14,7 @@ from tests.support.documented_commands import ROOT
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.extended
 def test_each_step_prints_what_the_tutorial_shows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -14,10 +14,10 @@ import httpx
 import pytest
 
 from colocation_advisor.cli.main import main
+from testbed.programs.processes import terminating
+from testbed.programs.prometheus import needs_prometheus
+from testbed.programs.waiting import wait_until
 from tests.support.documented_commands import ROOT
-from tests.support.processes import terminating
-from tests.support.prometheus import needs_prometheus
-from tests.support.waiting import wait_until
 
 pytestmark = [needs_prometheus, pytest.mark.slow]
 

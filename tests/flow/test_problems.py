@@ -10,7 +10,7 @@ import pytest
 from benchmarks.accuracy.inputs import run_command
 from benchmarks.histories.product import connect
 from pipeline.node_timeline import PodSeries as P
-from tests.support.incident_nodes import PRESSURES, SketchedNode, export_series
+from testbed.sketches.incident_nodes import PRESSURES, SketchedNode, export_series
 
 pytestmark = pytest.mark.slow
 HOG = "batch/deployment/hog"
@@ -18,6 +18,7 @@ SERVICES = [f"shop/deployment/{name}" for name in ("api", "cart", "web")]
 N_STEPS = 360
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("resource", "steps", "n_nodes", "factor"),
     [

@@ -1,5 +1,6 @@
-"""In generated histories, a namespace and a random range only select from what the list says."""
+"""In generated histories, a namespace and a random range only select from the list, and a page agrees with itself."""
 
+import re
 from datetime import timedelta
 from itertools import pairwise
 from pathlib import Path
@@ -7,13 +8,20 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks.histories.generator import draw_history, play_history
 from benchmarks.histories.product import connect
+from colocation_advisor.report.problems import outline_problems, read_last_harm
 from colocation_advisor.report.selection import build_selection
+from diagnosis.findings.ranking import shorten_names
+from diagnosis.problems.periods import list_harm_periods
+from diagnosis.problems.published import read_loss
+from diagnosis.problems.titles import describe_part
 from diagnosis.team_access.namespaces import Namespace
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.registry.snapshot_file import load_snapshot
+from pipeline.formats import format_duration_change
 from pipeline.records import Period
+from pipeline.times import format_time
+from testbed.sketches.generator import draw_history, play_history
 
 pytestmark = pytest.mark.slow
 
@@ -32,6 +40,37 @@ def name_fixes(findings) -> dict:
     return {each.id: findings.plan[each.action].title for each in findings.problems if each.action is not None}
 
 
+def check_cards(findings, loss) -> int:
+    """Compare each card that has harm with the rows of its table and with its lane, and count those cards."""
+    cards = [card for card in outline_problems(findings, shorten_names(findings)) if card.worst.harm.has_loss]
+    lanes = list_harm_periods(findings, [card.problem for card in cards], loss)
+    for card in cards:
+        rows = [each for each in findings.all_causes if each.id in card.problem.findings]
+        bars = lanes[card.problem.id]
+        dates = {read_last_harm(each, findings.until) for each in rows} - {None}
+        assert bars[-1][1] in dates or max(dates) > findings.until
+        if seen := re.search("last seen ([^,;.]+)", card.status, re.IGNORECASE):
+            assert seen[1] in {format_time(at, findings.until) for at in dates}
+        times = card.worst.worst_times
+        if times and times.seconds and not card.worst.is_solved:
+            # A title counts whole minutes, and a bar can have an incident's exact times.
+            assert times.seconds <= sum((end - start + MINUTE).total_seconds() for start, end in bars)
+            assert times.seconds <= (findings.until - findings.since).total_seconds()
+        if "→" in card.problem.title and times and times.latency_s:
+            latencies = format_duration_change(*times.latency_s)
+            assert latencies in card.problem.title and latencies in describe_part(card.worst)
+    return len(cards)
+
+
+def check_parts(answer) -> None:
+    parts = [step for step in answer.steps if step.depth == 0]
+    assert all(step.usual_s >= 0 and step.actual_s >= 0 for step in answer.steps)
+    if parts:
+        assert sum(step.usual_s for step in parts) == pytest.approx(answer.usual_latency_s, rel=0.01)
+        assert sum(step.actual_s for step in parts) == pytest.approx(answer.mean_latency_s, rel=0.01)
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_ranges_and_namespaces_agree_with_the_list(seed: int, tmp_path: Path) -> None:
     sketch = play_history(draw_history(seed))
@@ -49,6 +88,7 @@ def test_ranges_and_namespaces_agree_with_the_list(seed: int, tmp_path: Path) ->
     listed = select().read_findings(with_neighbours=False)
     victims = sorted({each.victim for each in listed.all_causes if each.request_s})
     assert victims
+    assert check_cards(listed, read_loss(snapshot, cluster, Period(listed.since, listed.until)))
     for namespace in {name.partition("/")[0] for name in victims}:
         selected = select(namespace=namespace).read_findings(with_neighbours=False)
         by_id = {each.id: describe(each) for each in listed.all_causes}
@@ -66,7 +106,10 @@ def test_ranges_and_namespaces_agree_with_the_list(seed: int, tmp_path: Path) ->
             each.id: each.severity for each in listed.all_causes
         }.items()
         assert name_fixes(in_range) == name_fixes(listed)
+        shown = [each for each in in_range.problems if each.is_current]
+        assert check_cards(in_range, read_loss(snapshot, cluster, period)) == len(shown)
 
+    n_tables = 0
     for victim in victims:
         whole = select(Period(edges[0], edges[-1])).explain_workload(store, victim)
         parts = [select(period).explain_workload(store, victim) for period in ranges]
@@ -82,3 +125,9 @@ def test_ranges_and_namespaces_agree_with_the_list(seed: int, tmp_path: Path) ->
         for answer in (each.breakdown for each in (whole, *parts)):
             _, marker, blamed = answer.summary.replace("partly", "mainly").partition("mainly because of ")
             assert not marker or blamed.startswith((answer.shares[0].name, "its calls"))
+        bursts = [each for each in listed.incidents if each.involves(victim) and each.last_seen > each.start]
+        slow = [select(Period(each.start, each.last_seen)).explain_workload(store, victim) for each in bursts[:2]]
+        for answer in (each.breakdown for each in (whole, *parts, *slow)):
+            check_parts(answer)
+            n_tables += bool(answer.steps)
+    assert n_tables

@@ -17,16 +17,16 @@ from benchmarks.accuracy.inputs import RECORDINGS, drop_kind, read_series
 from diagnosis.incidents.history.occurrences import join_crash_loops
 from diagnosis.incidents.procedure import find_incidents
 from featurestore.records.incidents import Incident
-from featurestore.store.database import Store
-from featurestore.store.ingest import ingest
+from featurestore.store.engine.database import Store
+from featurestore.store.writes.ingest import ingest
 from jobs.history.window_collection import read_known_cluster
 from jobs.watches.watch_batches import PodBatcher
 from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.workloads import ClusterObjects
 from pipeline.function_names import FUNCTION_LABELS
-from tests.support.incident_nodes import RawSeries, drop_period
-from tests.support.timeline_reader import list_pods, read_timelines
+from testbed.fakes.timeline_reader import list_pods, read_timelines
+from testbed.sketches.incident_nodes import RawSeries, drop_period
 
 pytestmark = pytest.mark.slow
 MIB = 2**20

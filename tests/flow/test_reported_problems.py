@@ -7,9 +7,9 @@ import duckdb
 import pytest
 import yaml
 
-from tests.support.openmetrics import MetricHistory, linear_counter
-from tests.support.prometheus import needs_prometheus, start_prometheus
-from tests.support.reported_problems import Replay, replay_scenario
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from tests.support.services.openmetrics import MetricHistory, linear_counter
+from tests.support.services.reported_problems import Replay, replay_scenario
 
 pytestmark = pytest.mark.slow
 

@@ -3,16 +3,12 @@
 import random
 from datetime import timedelta
 
-import pyarrow as pa
 import pytest
 
-from featurestore.records.interference_classes import ClassReason
-from featurestore.schemas import INTERFERENCE_PROFILES
-from featurestore.store.sampling import read_samples
-from interference.training.sampled_traces import withdraw_neutral
+from featurestore.store.reads.sampling import read_samples
 from pipeline.records import Period
-from tests.support.traced_cluster import TracedCluster
-from tests.support.traces import CULPRIT, START, VICTIM, Run, describe_function, simulate_runs
+from tests.support.functions.traced_cluster import TracedCluster
+from tests.support.functions.traces import CULPRIT, START, VICTIM, Run, describe_function, simulate_runs
 
 pytestmark = pytest.mark.slow
 #: The thresholds for keeping a quarter and all of the traces.
@@ -39,11 +35,16 @@ COUNTERS = "time,workload,pod,node,requests,latency_sum_s,failed_requests\n" + "
 )
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize(
     ("keep", "fields", "counted", "expected"),
     [
         (bool, lambda run: ALL, (240, 38.4, 0), None),
-        (lambda run: run.number % 40 == 1, lambda run: {}, (6 + 24, 0.62, 0), None),
+        (bool, lambda run: ALL, None, None),
+        (bool, lambda run: {}, (240, 38.4, 0), None),
+        (bool, lambda run: {}, None, (1, False)),
+        (lambda run: run.number % 16, lambda run: {"traceState": "ot=th:1"}, None, (15 / 16, False)),
+        (lambda run: run.number % 40 == 1, lambda run: {}, (6 + 24, 0.62, 0), (1, False)),
         (is_fourth, lambda run: QUARTER, None, (0.25, False)),
         (is_fourth, lambda run: {"traceState": "ot=p:2"}, (240, 38.4, 0), (0.25, False)),
         (is_fourth, lambda run: {}, (240, 38.4, 0), (0.25, False)),
@@ -64,7 +65,8 @@ COUNTERS = "time,workload,pod,node,requests,latency_sum_s,failed_requests\n" + "
         (bool, lambda run: {"attributes": {"tailsampling.policy": "slow"}}, None, (1, True)),
     ],
     ids=[
-        *("complete", "counted probes", "threshold", "power of two", "counters", "marked by duration"),
+        *("complete", "marked in full", "counted in full", "no proof", "nearly all"),
+        *("counted probes", "threshold", "power of two", "counters", "marked by duration"),
         *("marked by error", "counted by duration", "counted by error", "tail sampler"),
     ],
 )
@@ -80,6 +82,7 @@ def test_finds_the_share_of_the_runs_and_distortions(tmp_path, keep, fields, cou
         assert samples[VICTIM] == (pytest.approx(expected[0], rel=0.02), expected[1])
 
 
+@pytest.mark.extended
 def test_sample_clears_nobody_and_its_loss_is_scaled(tmp_path):
     runs = simulate_runs(minutes=240)
     rng = random.Random(2)
@@ -98,6 +101,17 @@ def test_sample_clears_nobody_and_its_loss_is_scaled(tmp_path):
     assert any("only about 25 %" in note for note in cluster.read_findings()["notes"])
 
 
+@pytest.mark.extended
+def test_unmarked_traces_clear_nobody_until_they_are_declared_complete(tmp_path):
+    cluster = TracedCluster(tmp_path, is_complete=False)
+    cluster.import_runs(simulate_runs(minutes=40))
+    verdicts = "SELECT DISTINCT verdict FROM pairs WHERE verdict IN ('found', 'cleared')"
+    assert "set traces.complete = true" in cluster.run("learn")
+    assert cluster.query(verdicts) == [("found",)]
+    assert "traces.complete" not in TracedCluster(tmp_path).run("learn")
+    assert cluster.query(verdicts) == [("cleared",), ("found",)]
+
+
 def test_distorted_function_is_neither_victim_nor_culprit(tmp_path):
     def describe(function, node):
         return describe_function(function, node) | ({"tailsampling.policy": "slow"} if function == CULPRIT else {})
@@ -106,14 +120,3 @@ def test_distorted_function_is_neither_victim_nor_culprit(tmp_path):
     cluster.import_runs(simulate_runs(minutes=10), describe)
     assert "1 function were left out" in cluster.run("learn")
     assert cluster.query(f"SELECT victim FROM pairs WHERE '{CULPRIT}' IN (victim, aggressor)") == []
-
-
-def test_neutral_is_withdrawn_from_the_sampled_and_their_neighbours():
-    sources = {"sampled": "predicted", "neighbour": "measured", "far": "measured", "declared": "imported"}
-    rows = [
-        {"workload": name, "interference_class": "neutral", "class_source": each} for name, each in sources.items()
-    ]
-    pairs = pa.table({"victim": ["neighbour", "declared", "far"], "aggressor": ["sampled", "sampled", "neighbour"]})
-    profiles = withdraw_neutral(pa.Table.from_pylist(rows, INTERFERENCE_PROFILES), pairs, {"sampled"})
-    assert profiles["interference_class"].to_pylist() == ["unknown", "unknown", "neutral", "neutral"]
-    assert profiles["class_reason"][0].as_py() == ClassReason.SAMPLED

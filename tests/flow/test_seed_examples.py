@@ -25,7 +25,7 @@ from rules.disks.annotations import parse_affinities
 from rules.disks.reservations import requested_spec
 from rules.regions.events import Notification
 from tests.colocation_advisor.server.api.test_disks import snapshot
-from tests.support.disks import capacity, pod, pod_with_volume, storage_classes
+from tests.support.requirements.disks import capacity, pod, pod_with_volume, storage_classes
 from tests.support.service import FakeBackend, serve_app
 
 pytestmark = pytest.mark.slow

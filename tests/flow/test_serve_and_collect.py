@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from testbed.fakes.fake_cluster import FakeCluster, fake_cluster
+from testbed.fakes.http_server import Reply
+from testbed.programs import ports
 from tests.flow.test_collect import count_rows
-from tests.support import ports
-from tests.support.fake_cluster import FakeCluster, fake_cluster
-from tests.support.http_server import Reply
 
 pytestmark = pytest.mark.slow
 
@@ -69,6 +69,7 @@ def environment(tmp_path: Path) -> Iterator[tuple[FakeCluster, int]]:
         yield cluster, port
 
 
+@pytest.mark.extended
 def test_manual_collection_while_serving(environment: tuple[FakeCluster, int]) -> None:
     cluster, port = environment
     with serve(cluster, port):
@@ -90,6 +91,7 @@ def test_manual_collection_while_serving(environment: tuple[FakeCluster, int]) -
         assert [row["node"] for row in nodes["items"]] == ["n0", "n1"]
 
 
+@pytest.mark.extended
 def test_failing_source_appears_in_metrics_and_doctor(environment: tuple[FakeCluster, int]) -> None:
     cluster, port = environment
     assert cluster.colocate("collect").returncode == 0
@@ -110,6 +112,7 @@ def test_failing_source_appears_in_metrics_and_doctor(environment: tuple[FakeClu
     assert all("500" in finding["said"] and finding["fix"] for finding in failed)
 
 
+@pytest.mark.extended
 def test_gaps_and_damage_appear_in_the_metrics_and_a_backup_is_restored_while_serving(
     environment: tuple[FakeCluster, int],
 ) -> None:

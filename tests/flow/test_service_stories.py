@@ -9,12 +9,12 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from benchmarks.histories.cluster import HOG, MINUTE, WEB, SketchedCluster, to_time
 from benchmarks.histories.product import Document, Product, connect, use_api
 from jobs.history import findings_update
 from pipeline.node_timeline import PodSeries as P
-from tests.support import plan_clusters
-from tests.support.service_stories import (
+from testbed.fakes import plan_clusters
+from testbed.sketches.cluster import HOG, MINUTE, WEB, SketchedCluster, to_time
+from tests.support.services.service_stories import (
     API,
     SEARCH,
     TRAINER,
@@ -54,6 +54,7 @@ def delay_replicas(cluster: SketchedCluster, service: str, during: slice, second
     cluster.delay(service, during, seconds, "n2")
 
 
+@pytest.mark.extended
 def test_the_alert_of_a_caller_fires_for_as_long_as_its_database_is_starved(tmp_path: Path) -> None:
     during = minutes(90, 240)
     cluster = SketchedCluster(4, [WEB])
@@ -65,6 +66,7 @@ def test_the_alert_of_a_caller_fires_for_as_long_as_its_database_is_starved(tmp_
             assert ("shop", HOG) in list_firing(advance(product, minute), minute)
 
 
+@pytest.mark.extended
 def test_failed_requests_alert_the_team_of_a_caller(tmp_path: Path) -> None:
     during = minutes(225, 231)
     cluster = SketchedCluster(4, [WEB])
@@ -80,6 +82,7 @@ def test_failed_requests_alert_the_team_of_a_caller(tmp_path: Path) -> None:
         assert ("shop", HOG) in list_firing(advance(product, 240), 240)
 
 
+@pytest.mark.extended
 def test_accepting_the_delay_from_one_culprit_does_not_silence_another(tmp_path: Path) -> None:
     cluster = SketchedCluster(4, [WEB])
     stories = [(DATABASE, HOG, "n3", minutes(60, 75), 0.1), (CACHE, TRAINER, "n4", minutes(215, 230), 0.8)]
@@ -125,6 +128,7 @@ def list_manifests(threads: str, minute: int, managers: dict[str, tuple[int, str
     return [hog, plan_clusters.edited(web, strategy={"type": "Recreate"})]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("managers", [{}, {"helm": (0, "f:resources"), "kubectl-patch": (100, "f:env")}])
 def test_fewer_threads_are_dated_and_proven(tmp_path: Path, managers: dict[str, tuple[int, str]]) -> None:
     cluster = SketchedCluster(4, [WEB])
@@ -142,6 +146,7 @@ def test_fewer_threads_are_dated_and_proven(tmp_path: Path, managers: dict[str, 
     assert pd.Timestamp(finding["change"]["at"]) == to_time(100 * MINUTE)
 
 
+@pytest.mark.extended
 def test_waiting_that_no_request_felt_alerts_nobody(tmp_path: Path) -> None:
     cluster = SketchedCluster(4, [WEB])
     cluster.take_cpu([HOG], [], minutes(190, 235))
@@ -152,6 +157,7 @@ def test_waiting_that_no_request_felt_alerts_nobody(tmp_path: Path) -> None:
     assert list_firing(report, 240) == []
 
 
+@pytest.mark.extended
 def test_five_more_minutes_of_harm_do_not_take_away_a_fix(tmp_path: Path) -> None:
     """The culprit did harm for eight hours two days ago."""
     times = pd.date_range(end=pd.Timestamp.now("UTC").floor("h"), periods=3 * 288, freq="5min")
@@ -191,6 +197,7 @@ def test_an_upgrade_keeps_the_proof_the_alert_and_the_acceptance(own_inputs: Pat
         assert [each["starts_at"] for each in report["alerts"] if each["namespace"] == "data"] == [alert["starts_at"]]
 
 
+@pytest.mark.extended
 def test_a_collection_assesses_on_news_and_otherwise_every_quarter_of_an_hour(tmp_path: Path) -> None:
     cluster = SketchedCluster(5, [WEB])
     cluster.take_cpu([HOG], [WEB], minutes(200, 225), slowdowns={WEB: 4.0})
@@ -206,6 +213,7 @@ def test_a_collection_assesses_on_news_and_otherwise_every_quarter_of_an_hour(tm
     assert firing == list(range(205, 255, 5))  # It ends 30 minutes after the harm, without a fit.
 
 
+@pytest.mark.extended
 def test_a_kill_before_the_report_is_saved_neither_loses_nor_repeats_an_alert(tmp_path: Path) -> None:
     cluster = SketchedCluster(4, [WEB])
     cluster.kill(HOG, WEB, 203 * MINUTE)
@@ -218,6 +226,7 @@ def test_a_kill_before_the_report_is_saved_neither_loses_nor_repeats_an_alert(tm
     assert [[each["starts_at"] for each in own] for own in alerts] == [[alerts[0][0]["starts_at"]]] * 3
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_slow", [False, True])
 def test_a_fit_waits_for_an_hour_unless_a_service_is_slow_for_no_known_reason(tmp_path: Path, is_slow: bool) -> None:
     cluster = SketchedCluster(6, [WEB])

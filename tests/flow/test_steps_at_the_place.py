@@ -17,8 +17,8 @@ from featurestore.schemas import NODE_CAUSES
 from jobs.assessment import AssessmentOptions, assess
 from pipeline.records import Period
 from pipeline.schemas import CALLS, WINDOWS
-from tests.support.plan_clusters import WEB, Json, autoscaler, build_cluster, workload
-from tests.support.sample_findings import UNTIL
+from testbed.fakes.plan_clusters import WEB, Json, autoscaler, build_cluster, workload
+from tests.support.services.sample_findings import UNTIL
 
 START = UNTIL.replace(minute=0, second=0, microsecond=0) - 6 * HOUR
 MINUTES = np.arange(360)

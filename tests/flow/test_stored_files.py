@@ -13,8 +13,9 @@ import pandas as pd
 import pytest
 
 from colocation_advisor.cli import main
-from featurestore.store.control_store import ControlStore, dump_control_store
-from featurestore.store.database import Store
+from featurestore.store.engine.control_store import ControlStore, dump_control_store
+from featurestore.store.engine.database import Store
+from interference.registry.snapshot_builder import publish_snapshot
 
 pytestmark = pytest.mark.slow
 
@@ -34,7 +35,10 @@ def original(own_inputs: Path, tmp_path_factory: pytest.TempPathFactory) -> Path
 def empty_installation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("colocate.toml").write_text('[store]\npath = "store.duckdb"\n')
-    for module in ("common", "backup"):  # A new snapshot leaves out the usage of nodes that is no longer current.
+    for module in (
+        "common",
+        "commands.backup",
+    ):  # A new snapshot leaves out the usage of nodes that is no longer current.
         monkeypatch.setattr(f"colocation_advisor.cli.{module}.utc_now", lambda: WRITTEN_AT)
 
 
@@ -111,6 +115,34 @@ def test_snapshot_gives_the_same_results(original: Path, capsys: pytest.CaptureF
     shutil.copy(original / "store.duckdb", ".")
     shutil.copy(original / "store.snapshot", ".")
     assert_prints_the_same(original, capsys)
+
+
+def test_migrated_store_gives_the_same_results_and_a_training_keeps_them(
+    original: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    shutil.copy(original / "store.duckdb", ".")
+    shutil.copytree(original / "backup/store.duckdb.slices", "store.duckdb.slices")
+    publish_snapshot(Store(Path("store.duckdb")), Path("store.snapshot"), WRITTEN_AT)
+    assert_prints_the_same(original, capsys)
+
+    def list_lasting(pairs: list[Any], report: Any) -> tuple[set[Any], ...]:
+        return (
+            {(pair["victim"], pair["aggressor"]) for pair in pairs if pair["verdict"] == "found"},
+            {problem["id"] for problem in report["problems"]},
+            {(each["id"], each["until"]) for each in report["acceptances"] if each["until"]},
+        )
+
+    old_outputs = json.loads((original / "outputs.json").read_bytes())
+    before = list_lasting(old_outputs["interference"], old_outputs["findings --cluster c"])
+    assert main(["learn"]) == 0
+    new_outputs = []
+    for command in ("interference", "findings --cluster c"):
+        capsys.readouterr()
+        assert main([*command.split(), "-o", "json"]) == 0
+        new_outputs.append(json.loads(capsys.readouterr().out))
+    for old, new in zip(before, list_lasting(*new_outputs), strict=True):
+        assert old
+        assert old <= new
 
 
 def test_restore_keeps_everything_in_the_backup(original: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -8,11 +8,11 @@ import pytest
 from colocation_advisor.demo.fake_servers import serve_json
 from colocation_advisor.scanner.analysis import run_scan
 from colocation_advisor.scanner.options import ScanSettings
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from jobs.config import Settings
 from jobs.history import collect
 from pipeline.errors import SourceError
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
 
 pytestmark = [needs_prometheus, pytest.mark.prometheus, pytest.mark.slow]
 
@@ -66,6 +66,7 @@ def count_latency_windows(server, state, directory):
     return len(run_scan(options).windows["requests"].drop_null())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("outage", ["no_history", "no_latency"])
 def test_scan_reads_a_cached_hole_again(server, outage, tmp_path):
     assert count_latency_windows(server, outage, tmp_path) <= 31
@@ -88,6 +89,7 @@ def test_different_pods_on_one_node_reveal_two_clusters(server, tmp_path):
         count_latency_windows(server, "two_clusters", tmp_path / "two")
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize("outage", ["no_history", "no_latency"])
 def test_collection_repeats_its_backfill_when_older_data_appears(server, outage, tmp_path):
     url, states = server

@@ -9,8 +9,16 @@ import pytest
 from diagnosis.problems import published
 from diagnosis.team_access.namespaces import Namespace, restrict_snapshot
 from interference.registry.snapshot_file import load_snapshot
-from tests.support.traced_cluster import TracedCluster
-from tests.support.traces import CULPRIT, START, VICTIM, describe_function, name_pod, resource, simulate_runs
+from tests.support.functions.traced_cluster import TracedCluster
+from tests.support.functions.traces import (
+    CULPRIT,
+    START,
+    VICTIM,
+    describe_function,
+    name_pod,
+    resource,
+    simulate_runs,
+)
 
 pytestmark = pytest.mark.slow
 VICTIM_WORKLOAD, CULPRIT_WORKLOAD = "shop/deployment/thumbnail", "media/deployment/transcode"
@@ -97,10 +105,9 @@ def test_problem_names_the_workloads_and_a_team_sees_its_own(platform):
     cluster, workload, *_ = platform
     [problem] = cluster.read_findings()["problems"]
     assert (problem["culprits"], problem["victims"]) == ([CULPRIT_WORKLOAD], [workload])
-    [(function, _)] = cluster.query("SELECT victim, aggressor FROM pairs WHERE verdict = 'found'")
     snapshot = load_snapshot(next(cluster.home.glob("*.snapshot")))
     team = restrict_snapshot(snapshot, Namespace(snapshot, "c", workload.partition("/")[0], is_strict=True))
-    assert function in team["functions"]["function"].to_pylist()
+    assert workload in team["functions"]["function"].to_pylist()
     findings = published.read_findings(team, "c")
     assert [finding.victim for finding in findings.findings] == [workload]
     assert "transcode" not in repr(findings) + repr({name: table.to_pylist() for name, table in team.tables.items()})
@@ -128,6 +135,7 @@ def write_windows(runs, latency_until_ms):
     return "\n".join(lines)
 
 
+@pytest.mark.extended
 def test_adding_traces_neither_doubles_a_delay_nor_changes_the_problem(tmp_path):
     runs = simulate_runs(minutes=300, burst_minutes=7)
     cluster = TracedCluster(tmp_path)

@@ -18,7 +18,7 @@ from diagnosis.problems.published import read_plan
 from diagnosis.team_access.namespaces import Namespace
 from featurestore.records.findings import Findings
 from featurestore.records.problems import Alert
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.registry.snapshot_builder import publish_snapshot
 from interference.registry.snapshot_file import load_snapshot
 from jobs.config import load_settings
@@ -26,8 +26,8 @@ from jobs.history import findings_update
 from jobs.history.incident_search import save_incidents
 from pipeline.node_timeline import PodSeries, ReportedStatus
 from pipeline.records import Period
-from tests.support import plan_clusters
-from tests.support.incident_nodes import GIB, START, SketchedNode
+from testbed.fakes import plan_clusters
+from testbed.sketches.incident_nodes import GIB, START, SketchedNode
 
 pytestmark = pytest.mark.slow
 
@@ -116,6 +116,7 @@ def list_firing(findings: Findings, at: datetime = NOW) -> list[Alert]:
     return [alert for alert in findings.alerts if alert.is_firing(at)]
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize("harm", [kill, lambda victim: starve(victim, by_pod=True)], ids=["kill", "slowdown"])
 def test_an_old_victim_changes_no_title_and_no_alert(harm: Any, tmp_path: Path) -> None:
     answers = []
@@ -225,6 +226,7 @@ def build_service(workload: str, nodes: list[str], requests: Any, slowness: np.n
     return pd.concat(replicas, ignore_index=True)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("others", [[], ["cart", "pay", "tax"]], ids=["alone", "with other services"])
 def test_an_outage_at_low_traffic_is_not_blamed_on_own_load(others: list[str], installation: Installation) -> None:
     rng = np.random.default_rng(0)
@@ -249,6 +251,7 @@ def test_an_outage_at_low_traffic_is_not_blamed_on_own_load(others: list[str], i
     assert answer["breakdown"]["main_cause"] == "unexplained"
 
 
+@pytest.mark.extended
 def test_a_failed_training_still_publishes_a_new_node(installation: Installation) -> None:
     windows = build_service(WEB, ["n1"], 600, np.ones(120))
     installation.add_windows(windows.iloc[:100])

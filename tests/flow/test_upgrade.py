@@ -5,17 +5,19 @@ import tarfile
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
 import pandas as pd
 import pytest
 
-from benchmarks.histories.cluster import HOG, HOUR, MINUTE, WEB, SketchedCluster
 from benchmarks.histories.product import Product, connect, use_api
 from colocation_advisor import FeatureStore, recommend
-from featurestore.store.analyst_views import SOURCES
+from colocation_advisor.cli import main
+from featurestore.store.views.analyst_views import SOURCES
 from jobs.config import load_settings
 from jobs.history.learn import run_training
-from tests.support.service_stories import accept, build_api
+from testbed.sketches.cluster import HOG, HOUR, MINUTE, WEB, SketchedCluster
+from tests.support.services.service_stories import accept, build_api
 
 pytestmark = pytest.mark.slow
 
@@ -121,3 +123,54 @@ def test_training_keeps_an_acceptance(upgraded: Product, has_api: bool) -> None:
     acceptances = upgraded.run("findings", "--cluster", "c", "-o", "json").parse()["acceptances"]
     accepted = [(each["id"], each["aggressor"], each["until"]) for each in acceptances if each["until"]]
     assert accepted == [("1c98784d69e5382e", HOG, "2099-12-31")]
+
+
+UNIDENTIFIED = "openwhisk/pods/(unidentified-actions)"
+
+
+def read_answers(outputs: dict[str, Any]) -> dict[str, Any]:
+    """Reduce the JSON of three commands to the verdicts, the classes, the problems and the acceptances."""
+    report = outputs["findings"]
+    return {
+        "verdicts": {(pair["victim"], pair["aggressor"]): pair["verdict"] for pair in outputs["interference"]},
+        "classes": {each["workload"]: each["interference_class"] for each in outputs["workloads"]},
+        "problems": {each["id"]: (each["state"], each["culprits"]) for each in report["problems"]},
+        "acceptances": report["acceptances"],
+    }
+
+
+@pytest.mark.parametrize("commit", ["cf1600dd", "e087485f"])
+def test_answers_outlast_the_upgrade_and_a_training(
+    commit: str, own_inputs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The second store is the first, after a migration renamed the unidentified pods and a training blamed them."""
+    monkeypatch.chdir(tmp_path)
+
+    def extract(name: str) -> dict[str, Any]:
+        with tarfile.open(own_inputs / f"unidentified_{name}.tar.xz") as archive:
+            archive.extractall(name)
+        return read_answers(json.loads(Path(name, "outputs.json").read_bytes()))
+
+    def run(*arguments: str) -> Any:
+        capsys.readouterr()
+        assert main([*arguments, "-o", "json"]) == 0
+        return json.loads(capsys.readouterr().out)
+
+    def ask() -> dict[str, Any]:
+        return read_answers({command: run(command) for command in ("interference", "workloads", "findings")})
+
+    right = extract("cf1600dd")
+    stored = extract(commit)
+    monkeypatch.chdir(commit)
+    assert right["verdicts"]["shop/deployment/cart", UNIDENTIFIED] == "suspected"
+    assert {"workload": UNIDENTIFIED} in run("sql", "SELECT DISTINCT workload FROM windows")
+    assert run("sql", "SELECT aggressor FROM pairs WHERE verdict = 'found'") == [
+        {"aggressor": "batch/deployment/hog"}
+    ]
+    if stored == right:
+        assert ask() == right
+
+    run("learn")
+    trained = ask()
+    trained["problems"] = {key: value for key, value in trained["problems"].items() if value[0] != "withdrawn"}
+    assert trained == right

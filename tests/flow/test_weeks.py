@@ -10,12 +10,12 @@ import pytest
 
 from benchmarks.accuracy.inputs import run_command
 from benchmarks.accuracy.weeks import follow_installation
-from benchmarks.simulation.weeks import ARRIVAL, FIX, OUTAGE, THIRD_BURST, simulate_weeks
 from colocation_advisor import analyze
 from colocation_advisor.server.metrics.findings import finding_metrics
 from dashboards.generate import documents
 from interference.registry.snapshot_file import load_snapshot
 from pipeline.formats import format_lost
+from testbed.simulation.weeks import ARRIVAL, FIX, OUTAGE, THIRD_BURST, simulate_weeks
 from tests.support.metrics import samples
 from tests.support.service import FakeBackend, serve_app
 from tests.support.window_model import pod, service, to_windows
@@ -41,6 +41,7 @@ def summarize(reports):
     ).to_dict()
 
 
+@pytest.mark.extended
 def test_four_days_after_the_fixes(weeks):
     deleted = copy_story(weeks, "calmed", "deleted").query("hour < @FIX or not workload.str.endswith('worker')")
     blind = copy_story(weeks, "weekdays", "blind")
@@ -61,6 +62,7 @@ def test_four_days_after_the_fixes(weeks):
     assert reports["crowding_s_per_day"].sum() == 0
 
 
+@pytest.mark.extended
 def test_new_aggressors_and_a_relapse_at_half_the_traffic_are_warnings_but_a_busy_cache_is_not(weeks):
     relapse = weeks.query("story == 'relapse' and hour >= @FIX - 34").copy()
     relapse.loc[relapse["hour"] >= ARRIVAL, ["requests", "latency_sum_s", "lost_s"]] /= 2
@@ -73,6 +75,7 @@ def test_new_aggressors_and_a_relapse_at_half_the_traffic_are_warnings_but_a_bus
     assert reports["request_s"].tolist() == pytest.approx(reports["true_s"].tolist(), rel=0.3)
 
 
+@pytest.mark.extended
 def test_all_outputs_have_the_same_loss_despite_a_gap_and_repeated_and_late_windows(weeks, tmp_path):
     windows = weeks.query(f"story == 'relapse' and {OUTAGE[0] - 24} <= hour < {OUTAGE[1] + 12}")
     for part in (windows[windows["hour"] % 6 >= 1], windows):
@@ -104,6 +107,7 @@ def analyze_pods(*pods):
     return analyze(windows.assign(time=windows["time"] + pd.Timedelta(days=20_000)))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("days", "state"), [([0, 0, 1, 1], "active"), ([1, 1, 0, 0], "quiet")])
 def test_calm_days_change_only_the_state_of_a_steady_neighbour(days, state):
     wait = 0.004 + 0.2 * np.repeat(days, 288)

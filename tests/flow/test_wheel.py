@@ -13,15 +13,15 @@ import pytest
 
 from colocation_advisor import FunctionInterferenceModel, InterferenceClassifier, NoisyNeighbourModel
 from pipeline.package_names import PACKAGES
+from testbed.fakes.fake_cluster import fake_cluster
+from testbed.programs import ports
+from testbed.programs.processes import terminating
+from testbed.programs.prometheus import needs_prometheus
+from testbed.programs.renderers import find_program
+from testbed.programs.waiting import wait_until
 from tests.flow import test_examples as examples
 from tests.flow import test_pipeline_tutorial as pipeline_tutorial
 from tests.flow.test_serve_and_collect import metric, up
-from tests.support import ports
-from tests.support.fake_cluster import fake_cluster
-from tests.support.processes import terminating
-from tests.support.prometheus import needs_prometheus
-from tests.support.renderers import find_program
-from tests.support.waiting import wait_until
 from tests.support.wheels import (
     LAYOUTS,
     OWN_PACKAGES,
@@ -34,6 +34,9 @@ from tests.support.wheels import (
 )
 
 pytestmark = [pytest.mark.wheel, pytest.mark.slow]
+
+#: The tutorials take minutes. The imports and the server's child processes are tested in every layout.
+in_one_layout = pytest.mark.parametrize("project", list(LAYOUTS)[:1], indirect=True, scope="module")
 
 
 @pytest.fixture(scope="module")
@@ -81,12 +84,14 @@ def test_wheel_has_one_top_level_name_with_all_packages_and_their_data(wheel: Pa
     assert sources <= names
 
 
+@pytest.mark.extended
 def test_source_distribution_gives_the_same_wheel(wheel: Path, repository: Path, tmp_path: Path) -> None:
     run(sys.executable, "-m", "build", "--sdist", "--outdir", tmp_path, repository, cwd=tmp_path)
     [archive] = tmp_path.glob("*.tar.gz")
     assert list_files(build_wheel(archive, tmp_path)) == list_files(wheel)
 
 
+@pytest.mark.extended
 @pytest.mark.external("git")
 def test_git_url_gives_the_same_wheel(wheel: Path, repository: Path, tmp_path: Path) -> None:
     git = ("git", "--git-dir", tmp_path / "clone.git", "-c", "user.name=test", "-c", "user.email=test@example.org")
@@ -115,6 +120,8 @@ def demo(project: Path) -> Path:
     return project / "demo"
 
 
+@pytest.mark.extended
+@in_one_layout
 def test_first_tutorial(demo: Path, repository: Path, tmp_path: Path) -> None:
     shutil.copytree(demo, tmp_path / "demo")
     first, *commands = examples.list_offline_commands(repository / "docs/tutorial.md")
@@ -122,13 +129,17 @@ def test_first_tutorial(demo: Path, repository: Path, tmp_path: Path) -> None:
     assert "shop/thumbnail" in run("sh", "-ec", "\n".join(commands), cwd=tmp_path)
 
 
+@pytest.mark.extended
 @needs_prometheus
+@in_one_layout
 def test_pipeline_tutorial(project: Path, installed: Path, tmp_path: Path, monkeypatch, capfd) -> None:
     monkeypatch.setattr(sys, "executable", str(installed / "python"))
     monkeypatch.setattr(pipeline_tutorial, "main", lambda arguments: subprocess.call(["colocate", *arguments]))
     pipeline_tutorial.test_each_step_prints_what_the_tutorial_shows(tmp_path, monkeypatch, capfd)
 
 
+@pytest.mark.extended
+@in_one_layout
 def test_tutorial_on_your_own_model(project: Path, installed: Path, repository: Path, tmp_path: Path) -> None:
     link_distributions(installed, "matplotlib", with_itself=True)
     text = (repository / "docs/tutorials/own-model.md").read_text()
@@ -141,12 +152,15 @@ def test_tutorial_on_your_own_model(project: Path, installed: Path, repository: 
             assert " ".join(part.split()) in output
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", examples.EXPECTED)
+@in_one_layout
 def test_example(name: str, demo: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     examples.copy_examples(tmp_path, demo)
     examples.test_example_shows_its_result_and_leaves_nothing_behind(name, tmp_path, monkeypatch)
 
 
+@pytest.mark.extended_cases
 def test_server_runs_its_scheduled_jobs(project: Path, tmp_path: Path) -> None:
     port = ports.free_port()
 
@@ -174,6 +188,7 @@ CHECK_PICKLE = """if True:
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["estimators.pickle", "estimators.joblib"])
 def test_converted_pickles_give_their_results_in_the_wheel_and_the_checkout(
     name: str, installed: Path, repository: Path, own_inputs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -217,6 +232,7 @@ def test_exported_setup_equals_its_sources_and_renders(installed: Path, reposito
     assert "kind: StatefulSet" in manifests
 
 
+@pytest.mark.extended
 def test_examples_of_the_python_api_run(installed: Path, tmp_path: Path) -> None:
     script = """if True:
         import doctest, colocation_advisor as api

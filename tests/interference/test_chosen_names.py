@@ -7,16 +7,16 @@ import pytest
 
 from diagnosis.team_access.namespaces import Namespace
 from featurestore.records.verdicts import Reason, Verdict
-from featurestore.store import migrations
-from featurestore.store.database import Store
+from featurestore.store.engine import migrations
+from featurestore.store.engine.database import Store
 from interference.registry.snapshot_builder import build_snapshot
 from interference.verdict_rules import spare_unidentified
 from pipeline.collectors.placements import placement_row
 from pipeline.function_names import FUNCTION_LABELS, FunctionIndex, is_unidentified, name_unidentified
 from pipeline.objects import parse_pod
 from pipeline.schemas import PLACEMENTS
-from tests.support import kube_objects
-from tests.support.stores import NOON, put, put_pages, record, select, write_page
+from testbed.fakes import kube_objects
+from tests.support.functions.stores import NOON, put, put_pages, record, select, write_page
 
 RESERVED_NAMES = ["unidentified-actions", name_unidentified("evil").rpartition("/")[2]]
 
@@ -70,7 +70,7 @@ def test_action_pods_of_an_older_store_stay_unidentified(tmp_path: Path) -> None
         INSERT INTO windows BY NAME SELECT cluster, workload, namespace || '/' || pod AS pod, node, '' AS node_type,
             started AS "time", 60 AS seconds, started AS collected FROM placements
     """
-    [script] = [script for _, script in migrations.load_scripts() if "unidentified-actions" in script]
+    script = next(script for _, script in migrations.load_scripts() if "unidentified-actions" in script)
     store.write(lambda con: con.execute(add_windows).execute(script))
     for table in ("placements", "windows"):
         names = select(store, f"SELECT workload FROM {table} ORDER BY 1")

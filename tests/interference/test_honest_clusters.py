@@ -6,7 +6,7 @@ import pytest
 from diagnosis.incidents.procedure import find_incidents
 from interference.windows.analysis import analyze_windows
 from pipeline.node_timeline import PodSeries as P
-from tests.support.incident_nodes import GIB, PRESSURES, SketchedNode
+from testbed.sketches.incident_nodes import GIB, PRESSURES, SketchedNode
 from tests.support.window_model import pod, service, to_windows
 
 pytestmark = pytest.mark.slow

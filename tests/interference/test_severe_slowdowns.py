@@ -11,7 +11,7 @@ from colocation_advisor import FunctionInterferenceModel
 from diagnosis.incidents.procedure import find_incidents
 from interference.windows.analysis import analyze_windows
 from pipeline.node_timeline import PodSeries
-from tests.support.incident_nodes import SketchedNode
+from testbed.sketches.incident_nodes import SketchedNode
 from tests.support.window_model import pod, to_windows
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("factor", [2, 5, 10, 30])]
@@ -47,6 +47,7 @@ def simulate_requests(factors: np.ndarray, per_window: float, seed: int) -> tupl
     return counts, rng.gamma(4 * counts, 0.01 * factors)
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize(("rate", "n_victims"), [(0.3, 1), (1, 1), (3, 1), (1, 2)])
 def test_functions(factor: int, rate: float, n_victims: int) -> None:
     victims = ["guest/api", "guest/login"][:n_victims]

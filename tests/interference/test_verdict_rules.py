@@ -52,6 +52,9 @@ CASES = [
     (1.0, "may_be_full", "suspected may_be_full"),
     (1.0, "is_unconfirmed", "suspected unconfirmed"),
     (0.02, "may_be_full", "cleared unlikely"),
+    (1.0, "rests_on_others", "suspected likely"),
+    (0.02, "harms_a_node_type", "suspected harms_a_node_type"),
+    (0.02, "is_sampled", "unknown sampled"),
     (0.85, "is_light_user levels_agree", "suspected light_user"),
     (1.0, "is_light_user exceeds_usage", "unknown usage_too_small"),
     (1.0, "is_related has_shared_cause", "unknown calls"),
@@ -82,7 +85,7 @@ def test_each_reason_has_a_case():
         Reason.MEMBER_OF_CROWD,
         Reason.UNEXPLAINED_INCIDENT,
     }
-    of_inputs = {Reason.UNIDENTIFIED_PODS, Reason.SAMPLED}
+    of_inputs = {Reason.UNIDENTIFIED_PODS}
     assert {expected.split()[1] for _, _, expected in CASES} == set(Reason) - of_incidents - of_inputs
 
 

@@ -6,7 +6,7 @@ import pyarrow as pa
 import pytest
 from msgspec.structs import replace
 
-from colocation_advisor.report.terminal import render_summary
+from colocation_advisor.report.render.terminal import render_summary
 from diagnosis.findings.ranking import Evidence
 from diagnosis.incidents.history.loss import tabulate_loss
 from featurestore.records.causes import IncidentCause
@@ -17,11 +17,11 @@ from jobs import assessment
 from jobs.assessment import AssessmentOptions, assess
 from pipeline.records import Period
 from pipeline.schemas import WINDOWS
-from tests.support.assessments import NO_API, NO_WINDOWS, complete_findings
-from tests.support.incident_nodes import GIB
-from tests.support.plan_clusters import HOG, HOSTNAME, WEB, build_cluster, workload
-from tests.support.sample_findings import UNTIL
-from tests.support.sample_incidents import build_kill
+from testbed.fakes.plan_clusters import HOG, HOSTNAME, WEB, build_cluster, workload
+from testbed.sketches.incident_nodes import GIB
+from tests.support.services.assessments import NO_API, NO_WINDOWS, complete_findings
+from tests.support.services.sample_findings import UNTIL
+from tests.support.services.sample_incidents import build_kill
 
 STEP = timedelta(minutes=10)
 #: The aggressor's node and GiB. ``K`` kills the victim on n1, ``U`` does so for an unknown reason.

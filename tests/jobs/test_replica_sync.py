@@ -17,22 +17,23 @@ import pytest
 
 from colocation_advisor.server.main import Worker
 from colocation_advisor.server.state.snapshot_loader import StateLoader
-from featurestore.store import decision_spool
-from featurestore.store.database import Store
-from featurestore.store.decision_spool import Spool
+from featurestore.store.engine.database import Store
+from featurestore.store.writes import decision_spool
+from featurestore.store.writes.decision_spool import Spool
 from interference.registry import snapshot_file
 from jobs.config import Settings, load_settings
 from jobs.replica_sync import Replica
 from jobs.runtime import digest_headers
 from jobs.runtime.status_files import WriterStatus
+from testbed.fakes.admission_reviews import encode_json, review
+from testbed.fakes.http_server import ReceivedRequest, Reply, serve_http
+from testbed.fakes.snapshots import snapshot
+from testbed.programs.processes import is_alive
+from testbed.programs.waiting import wait_until
 from tests.featurestore.store.test_decision_spool import decision
-from tests.support.http_server import ReceivedRequest, Reply, serve_http
-from tests.support.processes import is_alive
-from tests.support.sample_snapshot import AGGRESSOR, LABELS, make_sample_snapshot, node_row, placement_row
-from tests.support.service import AT, encode_json, review, serve_app
-from tests.support.serving import TIMEOUT_S, SupervisorProcess, run_supervisor, write_config
-from tests.support.snapshots import snapshot
-from tests.support.waiting import wait_until
+from tests.support.pages.serving import TIMEOUT_S, SupervisorProcess, run_supervisor, write_config
+from tests.support.service import AT, serve_app
+from tests.support.services.sample_snapshot import AGGRESSOR, LABELS, make_sample_snapshot, node_row, placement_row
 
 Handler = Callable[[ReceivedRequest], Reply]
 

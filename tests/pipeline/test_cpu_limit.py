@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from pipeline.cpu_limit import available_cpus, cgroup_cpu_limit, limit_thread_pools
+from pipeline.process.cpu_limit import available_cpus, cgroup_cpu_limit, limit_thread_pools
 
 V1 = "5:memory:/pod/main\n4:cpu,cpuacct:/pod/main\n0::/"
 

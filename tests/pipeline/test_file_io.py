@@ -127,6 +127,7 @@ def _run(directory: Path, arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize(
     ("arguments", "code", "last"),
     [

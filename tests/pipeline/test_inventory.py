@@ -13,16 +13,24 @@ import yaml
 
 from colocation_advisor.doctor.inventory_checks import check_inventory
 from colocation_advisor.doctor.text_output import render_findings
-from colocation_advisor.report.terminal import render_summary
+from colocation_advisor.report.render.terminal import render_summary
 from featurestore.records.findings import Findings
 from pipeline.collectors.windows.collector import list_seen_metrics
 from pipeline.collectors.windows.survey import CPU, MEMORY, PRESSURE, PROBES, QueryOptions, survey_server
-from pipeline.inventory import EXPORTERS, METRICS, Exporter, Inventory, SeenMetrics, fill_snippet, take_inventory
-from pipeline.monitoring_setups import SETUPS, recognise_setup
-from tests.support.fake_prometheus import FakePrometheus
-from tests.support.incident_nodes import RawSeries
-from tests.support.locations import REPOSITORY
-from tests.support.prometheus import needs_prometheus
+from pipeline.monitoring.inventory import (
+    EXPORTERS,
+    METRICS,
+    Exporter,
+    Inventory,
+    SeenMetrics,
+    fill_snippet,
+    take_inventory,
+)
+from pipeline.monitoring.monitoring_setups import SETUPS, recognise_setup
+from testbed.fakes.fake_prometheus import FakePrometheus
+from testbed.locations import REPOSITORY
+from testbed.programs.prometheus import needs_prometheus
+from testbed.sketches.incident_nodes import RawSeries
 
 OPTION = "add --monitoring-namespace {}"
 GRAFANA = {"job": "integrations/kubernetes/cadvisor"}

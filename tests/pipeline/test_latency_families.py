@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from pipeline.collectors.windows.latency import choose_slow_bucket
-from pipeline.latency_families import (
+from pipeline.monitoring.latency_families import (
     LatencyFamily,
     define_family,
     describe_unit_problem,

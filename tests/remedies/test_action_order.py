@@ -5,11 +5,12 @@ from msgspec.structs import replace
 
 from diagnosis.problems.grouping import add_problems
 from diagnosis.problems.steps import insert_steps, select_steps
-from featurestore.records.finding_parts import Action, ActionKind, Harm, Severity
+from featurestore.records.actions import Action, ActionKind
+from featurestore.records.finding_parts import Harm, Severity
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, Unexplained
 from remedies import functions
 from remedies.plan import add_plan
-from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, container, usage, workload
+from testbed.fakes.plan_clusters import HOG, WEB, build_cluster, build_findings, container, usage, workload
 
 CART = "store/deployment/cart"
 ETL = "data/deployment/etl"

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from featurestore.records.finding_parts import Action, Change
+from featurestore.records.actions import Action, Change
 from featurestore.records.findings import CpuLimit, Findings
 from pipeline.objects.cluster_state import Throttling
 from pipeline.records import KubeContext
@@ -14,8 +14,7 @@ from remedies.delivery.commands import kubectl
 from remedies.drafts import Draft
 from remedies.edits import keep_apart, set_request
 from remedies.plan import build_state
-from tests.support.assessments import judge_and_plan
-from tests.support.plan_clusters import (
+from testbed.fakes.plan_clusters import (
     HOG,
     WEB,
     Json,
@@ -30,6 +29,7 @@ from tests.support.plan_clusters import (
     with_state,
     workload,
 )
+from tests.support.services.assessments import judge_and_plan
 
 NODES = {"n1": "16", "n2": "16", "n3": "16"}
 TWO = ["n1", "n2"]

@@ -7,9 +7,8 @@ from featurestore.records.findings import Findings
 from featurestore.records.proofs import ChangeKind, FixVerdict, KnownChange, Proof
 from remedies import plan
 from remedies.model.cluster import Cluster
-from remedies.options import raise_request
-from tests.support.assessments import judge_and_plan
-from tests.support.plan_clusters import (
+from remedies.options.resources import raise_request
+from testbed.fakes.plan_clusters import (
     HOG,
     WEB,
     build_cluster,
@@ -19,7 +18,8 @@ from tests.support.plan_clusters import (
     usage,
     workload,
 )
-from tests.support.sample_findings import UNTIL
+from tests.support.services.assessments import judge_and_plan
+from tests.support.services.sample_findings import UNTIL
 
 CART = "shop/deployment/cart"
 CRON = "batch/cronjob/report"

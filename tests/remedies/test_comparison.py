@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from colocation_advisor.report.blocks import Item, Patch, RiskItem, Table
 from colocation_advisor.report.plan_outline import outline_action_page
 from remedies import plan
-from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, workload
+from testbed.fakes.plan_clusters import HOG, WEB, build_cluster, build_findings, workload
 
 CRON = "ci/cronjob/build"
 

@@ -7,7 +7,7 @@ from featurestore.records.finding_parts import PodStarts
 from featurestore.records.findings import Findings, NoisyNeighbour
 from pipeline.schemas import WINDOWS
 from remedies.functions import WebhookReach, propose
-from tests.support.assessments import complete_findings
+from tests.support.services.assessments import complete_findings
 
 LOOKUP = "data/lookup"
 ITSELF = NoisyNeighbour(rank=1, victim=LOOKUP, aggressor=LOOKUP, slowdown=0.3)

@@ -10,13 +10,13 @@ import pytest
 from msgspec.structs import replace
 
 from diagnosis.harm.impact import Rating
-from featurestore.records.finding_parts import Action, ActionKind, Change, Severity
+from featurestore.records.actions import Action, ActionKind, Change
+from featurestore.records.finding_parts import Severity
 from featurestore.records.findings import CpuLimit, Findings, NoisyNeighbour, SlowNode
 from pipeline.records import KubeContext
-from tests.support.assessments import complete_findings
-from tests.support.plan_clusters import read_state
-from tests.support.plan_judge import judge_plan
-from tests.support.plan_scenarios import (
+from testbed.fakes.plan_clusters import read_state
+from tests.support.real_cluster.plan_judge import judge_plan
+from tests.support.real_cluster.plan_scenarios import (
     CONTEXT,
     App,
     Json,
@@ -28,6 +28,7 @@ from tests.support.plan_scenarios import (
     web,
     worker,
 )
+from tests.support.services.assessments import complete_findings
 
 KUBECTL = f'kubectl --kubeconfig /k --context "{CONTEXT}"'
 
@@ -52,7 +53,7 @@ def make_plan(scenario: Scenario, objects: Sequence[Json]) -> list[Action]:
         return complete_findings(findings, windows, read, partial(measure_throttling, scenario)).plan
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_no_action_breaks_a_rule() -> None:
     faults = []
     usable = Counter()

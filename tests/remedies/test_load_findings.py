@@ -16,7 +16,8 @@ import pytest
 from msgspec.structs import replace
 
 from diagnosis.problems.grouping import add_problems
-from featurestore.records.finding_parts import Action, Harm, Severity
+from featurestore.records.actions import Action
+from featurestore.records.finding_parts import Harm, Severity
 from featurestore.records.findings import Crowding, Findings, SlowNode
 from featurestore.records.load_curves import LoadCurve
 from featurestore.records.verdicts import Reason
@@ -25,10 +26,10 @@ from pipeline.schemas import WINDOWS
 from remedies.inputs.cluster_load import ClusterLoad, read_cluster_load
 from remedies.model.cluster import Cluster
 from remedies.model.forecast import Forecast, Layout
-from remedies.options import batch_pool, node_groups
+from remedies.options.placement import batch_pool, node_groups
 from remedies.plan import add_plan, build_state
 from remedies.state import Blocked, PlanState
-from tests.support.plan_clusters import (
+from testbed.fakes.plan_clusters import (
     HOG,
     HOSTNAME,
     WEB,

@@ -3,11 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
-from featurestore.records.finding_parts import Account, Action, Harm, LostTime
+from featurestore.records.actions import Action
+from featurestore.records.finding_parts import Account, Harm, LostTime
 from featurestore.records.findings import Findings
 from featurestore.records.incidents import SharedResource
 from remedies.plan import add_plan
-from tests.support.plan_clusters import HOG, WEB, Json, build_cluster, build_findings, container, usage, workload
+from testbed.fakes.plan_clusters import HOG, WEB, Json, build_cluster, build_findings, container, usage, workload
 
 POOL = "karpenter.sh/nodepool"
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"

@@ -10,21 +10,11 @@ from pipeline.records import Taint
 from remedies.cpu_weights import CpuDemand, predict_wait
 from remedies.drafts import Option
 from remedies.model.pod_cpu import classify_qos, round_up
-from remedies.options import (
-    correct_requests,
-    dedicate_nodes,
-    drain_node,
-    honest_requests,
-    lower_request,
-    move_aggressor,
-    move_victims,
-    raise_limit,
-    raise_request,
-)
+from remedies.options.placement import dedicate_nodes, drain_node, move_aggressor, move_victims
+from remedies.options.resources import correct_requests, honest_requests, lower_request, raise_limit, raise_request
 from remedies.plan import add_plan, build_state
 from remedies.state import Blocked, join_names
-from tests.support.assessments import judge_and_plan
-from tests.support.plan_clusters import (
+from testbed.fakes.plan_clusters import (
     HOG,
     HOSTNAME,
     WEB,
@@ -39,6 +29,7 @@ from tests.support.plan_clusters import (
     usage,
     workload,
 )
+from tests.support.services.assessments import judge_and_plan
 
 CART = "shop/deployment/cart"
 TWO = {"n1": "4", "n2": "4"}

@@ -2,11 +2,11 @@
 
 import pytest
 
-from featurestore.records.finding_parts import Action, Edit
+from featurestore.records.actions import Action, Edit
 from featurestore.records.findings import CpuLimit, Finding, Findings, MemoryLimit
 from remedies.plan import add_plan
-from tests.support.incident_nodes import GIB
-from tests.support.plan_clusters import Json, build_cluster, container, policy, usage, workload
+from testbed.fakes.plan_clusters import Json, build_cluster, container, policy, usage, workload
+from testbed.sketches.incident_nodes import GIB
 
 DATABASE = "shop/statefulset/db"
 AGENT = "shop/daemonset/agent"

@@ -4,9 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from diagnosis.findings.status import Case
-from featurestore.records.finding_parts import (
-    Action,
-)
+from featurestore.records.actions import Action
 from featurestore.records.findings import (
     CpuLimit,
     Finding,
@@ -25,8 +23,7 @@ from remedies.model.rollout import roll_out
 from remedies.model.scores import PREFERRED
 from remedies.plan import add_plan, build_state
 from remedies.state import Blocked
-from tests.support.assessments import judge, judge_and_plan
-from tests.support.plan_clusters import (
+from testbed.fakes.plan_clusters import (
     HOG,
     HOSTNAME,
     WEB,
@@ -42,6 +39,7 @@ from tests.support.plan_clusters import (
     with_state,
     workload,
 )
+from tests.support.services.assessments import judge, judge_and_plan
 
 TWO, THREE = {"n1": "4", "n2": "4"}, {"n1": "4", "n2": "4", "n3": "4"}
 #: An aggressor that cannot move.

@@ -3,14 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
-from featurestore.records.finding_parts import Action, Edit
+from featurestore.records.actions import Action, Edit
 from featurestore.records.findings import Findings
 from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentPlot, SharedResource
 from remedies.model.patches import read_mapping
 from remedies.plan import add_plan
-from tests.support.assessments import judge_and_plan, list_incident_findings
-from tests.support.incident_nodes import GIB
-from tests.support.plan_clusters import (
+from testbed.fakes.plan_clusters import (
     HOG,
     WEB,
     Json,
@@ -21,7 +19,9 @@ from tests.support.plan_clusters import (
     policy,
     workload,
 )
-from tests.support.sample_incidents import build_kill
+from testbed.sketches.incident_nodes import GIB
+from tests.support.services.assessments import judge_and_plan, list_incident_findings
+from tests.support.services.sample_incidents import build_kill
 
 RECREATE = {"type": "Recreate"}
 SECRET = {"name": "PASSWORD", "value": "hunter2"}

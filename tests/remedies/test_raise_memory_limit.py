@@ -2,12 +2,12 @@
 
 import pytest
 
-from featurestore.records.finding_parts import Action, Edit
+from featurestore.records.actions import Action, Edit
 from featurestore.records.findings import Findings, MemoryLimit
 from rules.framework.advice import Json
-from tests.support.assessments import judge_and_plan
-from tests.support.incident_nodes import GIB
-from tests.support.plan_clusters import WEB, build_cluster, policy, workload
+from testbed.fakes.plan_clusters import WEB, build_cluster, policy, workload
+from testbed.sketches.incident_nodes import GIB
+from tests.support.services.assessments import judge_and_plan
 
 RAISED = {"requests": {"memory": "1Gi"}, "limits": {"memory": "1536Mi"}}
 

@@ -4,16 +4,16 @@ import pytest
 from msgspec.structs import replace
 
 from diagnosis.findings import ranking
+from featurestore.records.actions import Action
 from featurestore.records.causes import IncidentCause
-from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Findings, OwnMemory
 from featurestore.records.incidents import HarmKind, Incident, IncidentConsumer, IncidentPlot, SharedResource
 from remedies.plan import add_plan
 from rules.framework.advice import Json
-from tests.support.assessments import complete_findings, judge_and_plan, list_incident_findings
-from tests.support.incident_nodes import GIB
-from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, workload
-from tests.support.sample_incidents import build_kill
+from testbed.fakes.plan_clusters import HOG, WEB, build_cluster, build_findings, workload
+from testbed.sketches.incident_nodes import GIB
+from tests.support.services.assessments import complete_findings, judge_and_plan, list_incident_findings
+from tests.support.services.sample_incidents import build_kill
 
 KILL = build_kill()
 OTHER = "db/deployment/big"

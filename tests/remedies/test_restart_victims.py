@@ -2,10 +2,10 @@
 
 import pytest
 
-from featurestore.records.finding_parts import Action
+from featurestore.records.actions import Action
 from remedies.plan import add_plan
 from remedies.state import WebhookTerms
-from tests.support.plan_clusters import HOG, WEB, Json, build_cluster, build_findings, edited, workload
+from testbed.fakes.plan_clusters import HOG, WEB, Json, build_cluster, build_findings, edited, workload
 
 NODES = {"n1": "16", "n2": "16", "n3": "16"}
 WEBHOOK = WebhookTerms({(WEB, HOG)}, "example.org")

@@ -7,16 +7,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from featurestore.records.finding_parts import Action, Edit, Harm
+from featurestore.records.actions import Action, Edit
+from featurestore.records.finding_parts import Harm
 from featurestore.records.findings import Findings, MemoryLimit, NoisyNeighbour, OwnLoad
 from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentPlot, SharedResource
 from featurestore.records.proofs import ChangeKind, KnownChange
 from remedies.options.restraint_table import RESTRAINTS
 from remedies.plan import add_plan
 from rules.hpa.resource_quantities import parse_manifest_quantity
-from tests.support.assessments import list_incident_findings
-from tests.support.incident_nodes import GIB
-from tests.support.plan_clusters import (
+from testbed.fakes.plan_clusters import (
     HOG,
     WEB,
     Json,
@@ -27,8 +26,10 @@ from tests.support.plan_clusters import (
     find_hog,
     workload,
 )
-from tests.support.sample_findings import UNTIL
-from tests.support.sample_incidents import build_kill
+from testbed.sketches.incident_nodes import GIB
+from tests.support.services.assessments import list_incident_findings
+from tests.support.services.sample_findings import UNTIL
+from tests.support.services.sample_incidents import build_kill
 
 MIB = 2**20
 NODES = {"n1": "16", "n2": "16", "n3": "16"}

@@ -9,7 +9,7 @@ from remedies.model.patches import apply_patch
 from remedies.model.rollout import count_replicas, evict, find_tie_to_node, roll_out
 from remedies.model.scores import PREFERRED
 from rules.affinity.replica_spreading import ZONE
-from tests.support.plan_clusters import (
+from testbed.fakes.plan_clusters import (
     HOG,
     HOSTNAME,
     WEB,

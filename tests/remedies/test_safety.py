@@ -13,7 +13,7 @@ from remedies.model.scores import PREFERRED
 from remedies.plan import build_state
 from remedies.state import Blocked
 from remedies.transition import Transition
-from tests.support.plan_clusters import (
+from testbed.fakes.plan_clusters import (
     HOG,
     HOSTNAME,
     WEB,

@@ -7,7 +7,7 @@ from remedies.drafts import Draft
 from remedies.edits import keep_apart, set_request
 from remedies.plan import add_plan, build_state
 from remedies.state import Blocked
-from tests.support.plan_clusters import (
+from testbed.fakes.plan_clusters import (
     HOG,
     WEB,
     autoscaler,

@@ -4,14 +4,13 @@ import pytest
 from msgspec.structs import replace
 
 from diagnosis.problems.grouping import add_problems
-from featurestore.records.finding_parts import Action, Edit
+from featurestore.records.actions import Action, Edit
 from featurestore.records.findings import Findings, OwnLoad
 from remedies.model import errors
 from remedies.model.schedules import read_interval
-from remedies.options import raise_request
+from remedies.options.resources import raise_request
 from remedies.plan import add_plan
-from tests.support.assessments import judge_and_plan
-from tests.support.plan_clusters import (
+from testbed.fakes.plan_clusters import (
     HOG,
     WEB,
     Json,
@@ -25,6 +24,7 @@ from tests.support.plan_clusters import (
     vertical_autoscaler,
     workload,
 )
+from tests.support.services.assessments import judge_and_plan
 
 CRON = "batch/cronjob/report"
 MANY = [f"shop/deployment/web{number}" for number in range(7)]

@@ -3,13 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
-from featurestore.records.finding_parts import Alternative, Severity
+from featurestore.records.actions import Alternative
+from featurestore.records.finding_parts import Severity
 from featurestore.records.findings import Findings, OvercommittedNode, SlowNode
 from featurestore.records.incidents import SharedResource
 from remedies.plan import add_plan
-from tests.support.assessments import judge_and_plan, list_incident_findings
-from tests.support.incident_nodes import GIB
-from tests.support.plan_clusters import (
+from testbed.fakes.plan_clusters import (
     HOG,
     WEB,
     autoscaler,
@@ -20,7 +19,9 @@ from tests.support.plan_clusters import (
     usage,
     workload,
 )
-from tests.support.sample_incidents import build_kill
+from testbed.sketches.incident_nodes import GIB
+from tests.support.services.assessments import judge_and_plan, list_incident_findings
+from tests.support.services.sample_incidents import build_kill
 
 NODES = {"n1": "4", "n2": "4"}
 CRON = "batch/cronjob/hog"

@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from tests.support.scenarios import Scenario, critical_action, make_workflow, node, pod, running_pod, workflow_pod
+from testbed.fakes.scenarios import Scenario, critical_action, make_workflow, node, pod, running_pod, workflow_pod
 
 CERTAIN = {"probability": 1.0}
 CLUSTER = Scenario(

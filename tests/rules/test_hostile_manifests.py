@@ -7,8 +7,7 @@ from pipeline.objects import pod_from_mapping
 from pipeline.objects.workloads import identify_workload
 from rules.request_builder import build_request
 from rules.view.policy_settings import Policy
-from tests.support.assessments import judge_and_plan
-from tests.support.plan_clusters import (
+from testbed.fakes.plan_clusters import (
     HOG,
     WEB,
     budget,
@@ -19,6 +18,7 @@ from tests.support.plan_clusters import (
     with_state,
     workload,
 )
+from tests.support.services.assessments import judge_and_plan
 
 
 def avoid(count: int) -> dict:

@@ -14,9 +14,7 @@ from msgspec import structs
 from pipeline.objects import workflow_from_mapping
 from rules.recommend import Recommendation
 from rules.view.policy_settings import Policy
-from tests.support import scheduler_oracle
-from tests.support.pod_validation import assert_valid_pod
-from tests.support.scenarios import (
+from testbed.fakes.scenarios import (
     Scenario,
     critical_action,
     make_workflow,
@@ -26,6 +24,8 @@ from tests.support.scenarios import (
     running_pod,
     workflow_pod,
 )
+from tests.support import scheduler_oracle
+from tests.support.pod_validation import assert_valid_pod
 from tests.support.scheduler_oracle import PREFERRED, REQUIRED
 
 POLICY = Policy(mode="prefer")

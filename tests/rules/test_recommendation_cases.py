@@ -12,9 +12,7 @@ from pipeline.records import Taint
 from rules.recommend import Recommendation, recommend
 from rules.view.policy_settings import Policy
 from rules.view.view import AssumedPod
-from tests.support import scheduler_oracle
-from tests.support.pod_validation import assert_valid_pod
-from tests.support.scenarios import (
+from testbed.fakes.scenarios import (
     GIB,
     NOW,
     Scenario,
@@ -26,6 +24,8 @@ from tests.support.scenarios import (
     running_pod,
     workflow_pod,
 )
+from tests.support import scheduler_oracle
+from tests.support.pod_validation import assert_valid_pod
 from tests.support.scheduler_oracle import PREFERRED, REQUIRED
 
 HELLO_SLOWDOWNS = {("hello", "Model_training"): 0.8, ("hello", "world"): 0.0}

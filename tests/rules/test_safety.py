@@ -8,9 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rules.view.policy_settings import MODES
+from testbed.fakes.scenarios import Scenario, critical_action, make_workflow, node, running_pod, workflow_pod
 from tests.support import scheduler_oracle
 from tests.support.pod_validation import assert_valid_pod
-from tests.support.scenarios import Scenario, critical_action, make_workflow, node, running_pod, workflow_pod
 
 pytestmark = pytest.mark.slow
 

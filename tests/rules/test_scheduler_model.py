@@ -12,8 +12,7 @@ from rules.recommend import Recommendation, recommend
 from rules.runner_interface import RuleResults
 from rules.view.policy_settings import Policy
 from rules.view.view import load_view
-from tests.support import scheduler_oracle
-from tests.support.scenarios import (
+from testbed.fakes.scenarios import (
     NOW,
     Scenario,
     critical_action,
@@ -24,6 +23,7 @@ from tests.support.scenarios import (
     running_pod,
     workflow_pod,
 )
+from tests.support import scheduler_oracle
 from tests.support.scheduler_oracle import PREFERRED, REQUIRED
 
 HOST, INSTANCE_TYPE = "kubernetes.io/hostname", "node.kubernetes.io/instance-type"

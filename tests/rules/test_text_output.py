@@ -4,7 +4,7 @@ import pytest
 
 from colocation_advisor.report import recommendation
 from pipeline.errors import BadInput
-from tests.support.scenarios import Scenario, critical_action, make_workflow, node, pod, running_pod, workflow_pod
+from testbed.fakes.scenarios import Scenario, critical_action, make_workflow, node, pod, running_pod, workflow_pod
 from tests.support.scheduler_oracle import PREFERRED, REQUIRED
 
 SCENARIO = Scenario(

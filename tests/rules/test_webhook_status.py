@@ -13,8 +13,8 @@ from jobs.config import Settings
 from jobs.config.client_factories import build_policy
 from rules.view.policy_settings import Policy
 from rules.webhook_status import check_webhook
-from tests.support.sample_incidents import build_kill
-from tests.support.scenarios import NOW, Scenario, node, replica, running_replica
+from testbed.fakes.scenarios import NOW, Scenario, node, replica, running_replica
+from tests.support.services.sample_incidents import build_kill
 
 WEB, HOG, ETL = "shop/deployment/web", "shop/deployment/hog", "data/deployment/etl"
 SELECTORS = {name: {"matchLabels": {"app": name[-3:]}} for name in (WEB, HOG, ETL)}

@@ -12,8 +12,7 @@ from rules.recommend import Recommendation, recommend
 from rules.view.policy_settings import CrossNamespaceQuotas, Policy
 from rules.view.updates import Changes, apply_changes
 from rules.view.view import load_view
-from tests.support.pod_validation import assert_valid_pod
-from tests.support.scenarios import (
+from testbed.fakes.scenarios import (
     NOW,
     Scenario,
     critical_action,
@@ -26,6 +25,7 @@ from tests.support.scenarios import (
     running_replica,
     workflow_pod,
 )
+from tests.support.pod_validation import assert_valid_pod
 from tests.support.scheduler_oracle import PREFERRED, REQUIRED
 
 HOST, ZONE = "kubernetes.io/hostname", "topology.kubernetes.io/zone"

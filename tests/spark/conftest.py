@@ -20,7 +20,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import ports
+from testbed.programs import ports
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 #: Starting a JVM can take tens of seconds on a busy machine.
@@ -183,7 +183,7 @@ def _wait_for_workers(ui_port: int, number: int) -> None:
         try:
             with urllib.request.urlopen(f"http://127.0.0.1:{ui_port}/json/", timeout=10) as response:
                 alive = json.load(response)["aliveworkers"]
-        except OSError:  # not up yet
+        except OSError, ValueError:  # Not up yet. While it starts, the master answers with HTML.
             alive = 0
         if alive == number:
             return

@@ -7,9 +7,9 @@ import pytest
 
 from colocation_advisor.cli import main
 from colocation_advisor.cli.common import EXIT_BAD_INPUT
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.registry.snapshot_file import load_snapshot
-from tests.support.history import ingest_history, simulate_history
+from tests.support.functions.history import ingest_history, simulate_history
 
 
 @pytest.fixture

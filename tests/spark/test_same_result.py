@@ -8,19 +8,22 @@ from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
+import pytest
 
 from benchmarks.accuracy.functions import CONDITIONS, import_history
-from benchmarks.simulation.openwhisk import simulate
 from featurestore.schemas import DETAIL_TABLES
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.registry import models, slices
 from jobs.config import LearnSettings, Settings, StoreSettings
 from jobs.history import learn
+from testbed.simulation.openwhisk import simulate
 from tests.spark.conftest import Cluster
+from tests.support.functions.busy_hour import simulate_busy_hour
+from tests.support.functions.history import BEGIN, ingest_rows
 
 
 def assert_engines_agree(directory: Path, name: str, master: str) -> None:
-    """Train copies of the store ``local.duckdb`` on both engines, with several slices."""
+    """Train copies of the store ``local.duckdb`` on both engines, in several fits."""
     shutil.copy(directory / "local.duckdb", directory / "spark.duckdb")
     local, spark = (_settings(directory / f"{engine}.duckdb") for engine in ("local", "spark"))
     now = dt.datetime.now(dt.UTC)
@@ -29,7 +32,7 @@ def assert_engines_agree(directory: Path, name: str, master: str) -> None:
 
     def read_model(con: Any) -> dict[str, pa.Table]:
         [model] = models.list_models(con, name)
-        assert len(slices.list_slices(con, name)) > 1 and model.metrics["pairs"]["observed"]
+        assert sum(part.rows for part in slices.list_slices(con, name)) > 1_500 and model.metrics["pairs"]["observed"]
         return {table: models.read_table(con, model, table) for table in (*models.SNAPSHOT_TABLES, *DETAIL_TABLES)}
 
     expected, actual = (Store(settings.store.path).read(read_model) for settings in (local, spark))
@@ -43,6 +46,15 @@ def test_spark_matches_local_under_all_conditions_of_real_clusters(tmp_path: Pat
     import_history(simulate(2, conditions), tmp_path)
     (tmp_path / "store.duckdb").rename(tmp_path / "local.duckdb")
     assert_engines_agree(tmp_path, "simulated", cluster.url)
+
+
+@pytest.mark.extended
+def test_spark_fits_the_same_parts_of_busy_hours(tmp_path: Path, cluster: Cluster) -> None:
+    rows, _ = simulate_busy_hour()
+    store = Store(tmp_path / "local.duckdb")
+    ingest_rows(store, "activations", rows, BEGIN + dt.timedelta(hours=1))
+    assert_engines_agree(tmp_path, "c1", cluster.url)
+    assert len(list(store.slice_directory.glob("*-part-*"))) > 4
 
 
 def _settings(path: Path) -> Settings:

@@ -7,14 +7,14 @@ from unittest import mock
 import pyarrow as pa
 import pytest
 
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.registry import models
 from interference.training.spark import driver
 from jobs.config import LearnSettings, Settings, StoreSettings
 from jobs.history import learn
-from tests.support.history import BEGIN, ingest_rows
-from tests.support.pod_windows import CART, IDLE, REPORT, simulate_windows
-from tests.support.stores import select
+from tests.support.functions.history import BEGIN, ingest_rows
+from tests.support.functions.stores import select
+from tests.support.services.pod_windows import CART, IDLE, REPORT, simulate_windows
 
 
 def approx(value):

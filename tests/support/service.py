@@ -1,6 +1,5 @@
-"""Run the server's application with a fake backend, and build admission reviews."""
+"""Run the server's application with a fake backend."""
 
-import json
 import socket
 import ssl
 import threading
@@ -15,6 +14,8 @@ from typing import Any
 import msgspec
 import uvicorn
 
+from colocation_advisor.by_name.query import NameQuery
+from colocation_advisor.by_name.reply import NamedRecommendation
 from colocation_advisor.server.api import (
     decisions,
     evidence,
@@ -37,11 +38,12 @@ from colocation_advisor.server.state.snapshot_loader import ServingState
 from colocation_advisor.server.ui import routes as ui_routes
 from colocation_advisor.server.ui.context import Backend
 from colocation_advisor.server.webhook.admission_review import AdmissionRequest
+from colocation_advisor.server.webhook.advisor import Advisor
 from colocation_advisor.server.webhook.handler import AdmissionHandler, AdmissionResult
 from featurestore.records.trials import TrialStatus
 from featurestore.snapshot import Snapshot, empty_snapshot
-from featurestore.store.control_store import ControlStore
-from featurestore.store.decisions import Decision
+from featurestore.store.engine.control_store import ControlStore
+from featurestore.store.tables.decisions import Decision
 from jobs.config import DiskSettings, Settings, StoreSettings
 from jobs.config.client_factories import ServedCluster
 from jobs.disks.planning_service import DiskPlanner
@@ -53,10 +55,10 @@ from jobs.streams.hosts.job_service import HostJobs
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import BadInput
 from rules.view.policy_settings import Policy
-from rules.view.view import View
+from rules.view.view import View, load_view
+from testbed.fakes.scenarios import NOW, Scenario
+from testbed.programs.waiting import wait_until
 from tests.support.metrics import InspectableCounters
-from tests.support.scenarios import NOW, Scenario
-from tests.support.waiting import wait_until
 
 AT = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
@@ -183,6 +185,11 @@ class FakeBackend:
             pods = [dict(each.source.manifest.pod) for each in release.workloads] if release else [request.pod]
             return [recommend(msgspec.structs.replace(request, pod=pod)) for pod in pods]
 
+        def recommend_named(query: NameQuery, cluster: str | None) -> NamedRecommendation:
+            view = load_view(self.snapshot, "c1", self.snapshot.created)
+            state = SimpleNamespace(current=SimpleNamespace(snapshot=self.snapshot, view=view), cluster="c1")
+            return Advisor(state, policy, now=lambda: view.at).recommend_by_name(query, cluster)
+
         backend = Backend(
             settings=settings,
             directory=self._directory,
@@ -194,7 +201,7 @@ class FakeBackend:
         )
         policy = Policy(mode="observe", namespaces={"enforced": "declared"})
         routers = [
-            recommendations.create_router(recommend_each),
+            recommendations.create_router(recommend_each, recommend_named),
             tables.create_router(get_snapshot, configured, self._directory, settings),
             decisions.create_router(backend.decisions, get_snapshot, configured),
             sources.create_router(backend.get_sources),
@@ -233,24 +240,3 @@ def serve_app(app: ASGIApp, tls: ssl.SSLContext | None = None, port: int = 0) ->
         finally:
             server.should_exit = True
             thread.join(10)
-
-
-def review(pod: Mapping[str, Any] | None = None, **changes: Any) -> dict[str, Any]:
-    """Return an AdmissionReview for the creation of a pod."""
-    pod_object = pod or {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "labels": {}}, "spec": {}}
-    request = {
-        "uid": "u-1",
-        "kind": {"group": "", "version": "v1", "kind": "Pod"},
-        "resource": {"group": "", "version": "v1", "resource": "pods"},
-        "operation": "CREATE",
-        "namespace": "team",
-        "name": "p",
-        "object": pod_object,
-        "dryRun": False,
-        **changes,
-    }
-    return {"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "request": request}
-
-
-def encode_json(document: Mapping[str, Any]) -> bytes:
-    return json.dumps(document).encode()

@@ -36,6 +36,15 @@ def test_no_documented_name_is_gone_without_an_upgrade_step(current: names.Names
         pytest.fail(ADVICE.format(lost="\n".join(lines)), pytrace=False)
 
 
+def test_no_stable_name_is_gone(current: names.Names, repository: Path) -> None:
+    """No upgrade step excuses these. A name leaves the list only after a release has deprecated it."""
+    lines = (repository / "tests" / "inputs" / "stable_names.txt").read_text(encoding="utf-8").splitlines()
+    lost = {
+        group: set(members) - current.get(group, set()) for group, *members in (line.split("\t") for line in lines)
+    }
+    assert {group: members for group, members in lost.items() if members} == {}
+
+
 @pytest.mark.parametrize(
     ("group", "name"),
     [

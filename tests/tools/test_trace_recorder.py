@@ -30,7 +30,7 @@ def test_score_counts_harmful_wrong_and_neutral():
     }
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(("name", "min_share"), [("all", 0.8), ("marked", 0.0)])
 def test_recording_gives_harmful_pairs_and_no_wrong_ones(name, min_share):
     directory = Path(__file__).parents[2] / "benchmarks/recordings/traces"

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from pipeline.package_names import PACKAGES, ROOT_PACKAGE
-from tests.support.locations import REPOSITORY
+from testbed.locations import REPOSITORY
 
 NESTED = [package for package in PACKAGES if package != ROOT_PACKAGE]
 MODULES = {

@@ -1,9 +1,11 @@
-"""Generate the page on monitoring set-ups from `pipeline.monitoring_setups` and `pipeline.inventory`."""
+"""Generate the page on monitoring set-ups from the tables in `pipeline.monitoring`."""
 
+import re
+from collections import defaultdict
 from collections.abc import Iterator
 
-from pipeline.inventory import EXPORTERS, METRICS, PRESSURE_ADVICE, fill_snippet
-from pipeline.monitoring_setups import SETUPS, Setup
+from pipeline.monitoring.inventory import EXPORTERS, METRICS, PRESSURE_ADVICE, fill_snippet
+from pipeline.monitoring.monitoring_setups import SETUPS, Setup
 
 _INTRODUCTION = f"""\
 # Monitoring set-ups
@@ -21,22 +23,38 @@ kube-prometheus-stack, which needs no change.
 {PRESSURE_ADVICE}, in every set-up.
 Exporters must run in [a trusted namespace](../how-to/latency-metrics.md#which-series-are-believed).
 """
+#: The comment that says where a scrape job goes. Several set-ups differ only in this.
+_JOB_LOCATION = re.compile(r"^# Add this job to (.*\n(?:# .*\n)*)", re.MULTILINE)
 
 
 def markdown() -> str:
     """Return the page."""
-    parts = [_INTRODUCTION, *(part for setup in SETUPS for part in _describe_setup(setup))]
+    jobs: dict[str, str] = {}
+    parts = [_INTRODUCTION, *(part for setup in SETUPS for part in _describe_setup(setup, jobs))]
+    parts.append("## Scrape jobs\n")
+    parts += (f"### {title}\n\n```yaml\n{job}```\n" for job, title in jobs.items())
     parts.append("## Metrics that are read\n\nWindows and incidents use these, and the applications' latency.\n")
     rows = (f"| {exporter} | {', '.join(f'`{name}`' for name in names)} |\n" for exporter, names in METRICS.items())
     parts.append("| Source | Metrics |\n|---|---|\n" + "".join(rows))
     return "\n".join(parts)
 
 
-def _describe_setup(setup: Setup) -> Iterator[str]:
+def _describe_setup(setup: Setup, jobs: dict[str, str]) -> Iterator[str]:
+    """Describe a set-up, and add the scrape jobs that it links to, with their titles, to `jobs`."""
     signs = (", ".join(f'{label}=~"{pattern}"' for label, pattern in sign.items()) for sign in setup.signs)
     yield f"## {setup.name}\n"
     yield f"{setup.defaults}\n"
     yield f"Recognised by {' or '.join(f'`{sign}`' for sign in signs)}.\n"
+    links = defaultdict[str, list[str]](list)
     for remedy in setup.remedies:
         snippet = fill_snippet(remedy, EXPORTERS).snippet
-        yield f"{remedy.advice}:\n\n```yaml\n{snippet}```\n" if snippet else f"{remedy.advice}.\n"
+        if location := _JOB_LOCATION.search(snippet):
+            job = snippet.replace(location[0], "")
+            is_variant = remedy.advice in jobs.values()
+            title = jobs.setdefault(job, f"{remedy.advice} for {setup.name}" if is_variant else remedy.advice)
+            anchor = re.sub(r"[^\w -]", "", title).lower().replace(" ", "-")
+            links[" ".join(location[1].replace("# ", "").split())].append(f"- [{remedy.advice}](#{anchor})\n")
+        else:
+            yield f"{remedy.advice}:\n\n```yaml\n{snippet}```\n" if snippet else f"{remedy.advice}.\n"
+    for place, items in links.items():
+        yield f"Add the following to {place.removesuffix('.')}:\n\n{''.join(items)}"

@@ -21,7 +21,7 @@ from colocation_advisor.cli.help_layout import describe_parameter
 from colocation_advisor.cli.main import create_app
 from colocation_advisor.server.ui.routes import PAGES
 from featurestore.records.findings import Finding
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from jobs.history.sql_access import open_query
 from pipeline import schemas
 from tools.docgen import commands, http_api, metrics, settings

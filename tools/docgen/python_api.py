@@ -32,24 +32,29 @@ _CHAPTERS = {
     "Errors": ("ColocationError", "BadInput", "SourceError"),
     "Example data": ("datasets",),
 }
-#: The head of the table for each section of a docstring that lists names.
-_TABLE_HEADS = {"Args": "Argument | Meaning", "Attributes": "Attribute | Meaning", "Raises": "Error | Raised"}
 _MAX_SIGNATURE_WIDTH = 100
 _SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Examples):\n((?:    .*\n|\n)+)", re.MULTILINE)
 
 
 def markdown() -> str:
     """Return the page."""
-    index = ["| Name | Purpose |", "|---|---|"]
+    index = []
     blocks = []
+    first_names: dict[Any, str] = {}
     for title, names in _CHAPTERS.items():
+        index.append(f"- {title}: {', '.join(f'[`{name}`](#{name.lower()})' for name in names)}")
         blocks.append(f"## {title}")
         for name in names:
             value = getattr(colocation_advisor, name)
-            index.append(f"| [`{name}`](#{name.lower()}) | {_join_lines(value.__doc__.splitlines()[0])} |")
             blocks += [f"### {name}", *_describe(name, value)]
             for member_name, member in _list_members(value):
-                blocks += [f"#### {name}.{member_name}", *_describe(member_name, member)]
+                full_name = f"{name}.{member_name}"
+                first = first_names.setdefault(member, full_name)
+                blocks.append(f"#### {full_name}")
+                if first == full_name:
+                    blocks += _describe(member_name, member)
+                else:
+                    blocks.append(f"See [`{first}`](#{first.lower().replace('.', '')}).")
     return "\n".join([_INTRODUCTION, *index, "", "\n\n".join(blocks), ""])
 
 
@@ -62,7 +67,9 @@ def _list_members(value: Any) -> Iterator[tuple[str, Any]]:
         for name in vars(owner):
             member = getattr(value, name, None)
             function = getattr(member, "fget", member)
-            is_defined_here = inspect.isfunction(function) and function.__module__.startswith(module)
+            is_defined_here = inspect.isfunction(function) and function.__module__.startswith(
+                (module, "interference.")
+            )
             if is_defined_here and not name.startswith("_"):
                 yield name, member
 
@@ -109,10 +116,10 @@ def _format_section(title: str, body: str) -> str:
         return f"```pycon\n{body}\n```"
     if title == "Returns":
         return f"**Returns:** {_join_lines(body)}"
-    rows = [f"| {_TABLE_HEADS[title]} |", "|---|---|"]
+    rows = [f"**{'Arguments' if title == 'Args' else title}:**", ""]
     for entry in re.split(r"\n(?=\S)", body):
         name, _, meaning = entry.partition(": ")
-        rows.append(f"| `{name}` | {_join_lines(meaning)} |")
+        rows.append(f"- `{name}`: {_join_lines(meaning)}")
     return "\n".join(rows)
 
 

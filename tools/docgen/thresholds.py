@@ -9,7 +9,7 @@ from featurestore.records.causes import CAUSES, Cause
 from featurestore.records.impact import IMPACT, Spell
 from featurestore.records.interference_classes import MIN_SCORE
 from featurestore.records.verdicts import THRESHOLDS
-from interference.profiles.side_classifier import MAX_DOUBT, MIN_CONFIDENCE
+from interference.functions.thresholds import MODEL
 from pipeline.formats import count_noun, format_duration, format_share
 
 _TAIL_RISE: Final = count_noun(round(100 * IMPACT.tail_rise), "percentage point")
@@ -44,8 +44,10 @@ Smaller harm is background. These exceptions apply:
 - Crashes, failed probes and unexplained exits are listed once there are {CAUSES[Cause.CRASH].min_exits} of them.
   They are `info` if the workload has no latency metric.
 - A slow replica counts only if its requests took {_format_milliseconds(IMPACT.min_replica_delay_s)} more.
-- A service's own load, a rollout and a slow callee are listed from an impact of {format_share(IMPACT.own_cause)}.
+- A service's own load, a rollout, a slow callee, a queue and cold starts are listed from an impact of
+  {format_share(IMPACT.own_cause)}.
 - A service is always listed if it took {_describe_spells(IMPACT.large_harm)}.
+- Without a known cause, a function must have taken {_describe_spells(IMPACT.large_function_harm)}.
 - Failed requests without a known cause are listed from {format_share(IMPACT.failure_share)} of an hour's requests.
 
 ## Alerts
@@ -78,9 +80,10 @@ The probability is that of a slowdown of at least {format_share(MIN_SCORE)}. Fur
 
 ## Classes
 
-A workload is noisy if it slows its neighbours down by {format_share(MIN_SCORE)} on average. It is sensitive if they
-slow it down by as much. The classifier predicts either only if it is {format_share(MIN_CONFIDENCE)} sure, and
-rules it out only if it is {format_share(1 - MAX_DOUBT)} sure.
+The [classes](../concepts.md#class-how-a-workload-behaves-in-general) noisy and sensitive begin at an average slowdown
+of {format_share(MIN_SCORE)}. A function needs half of that with a certainty of {format_share(MODEL.high_side)},
+or with {MODEL.found_pairs} found pairs. Its other side is then decided by what is more likely.
+It is neutral if both sides are ruled out with a certainty of {format_share(1 - MODEL.low_side)}.
 """
 
 

@@ -11,7 +11,7 @@ import httpx
 from colocation_advisor.demo import service_scan
 from colocation_advisor.demo.fake_servers import JsonHandler
 from colocation_advisor.demo.service_scan import ServiceRecording
-from pipeline.promql import quote_string
+from pipeline.monitoring.promql import quote_string
 from tools.recorder.assemble import write_lines
 from tools.service_recorder.scenario import BATCH_NAMESPACE, SERVICE_NAMESPACE
 

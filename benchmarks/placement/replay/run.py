@@ -1,5 +1,6 @@
 """Replay a cluster's history under each placement policy and summarise the outcomes."""
 
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -11,7 +12,7 @@ from benchmarks.placement.replay.scenario_builder import FittedPeriod, build_sce
 from benchmarks.placement.replay.scheduling import ReplayResult, replay_scenario
 from benchmarks.training.activations import fit_period
 from featurestore.array_types import Floats
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from jobs.config import Settings, client_factories
 from jobs.history.learn import training_config
 from pipeline.function_names import ALL_NAMESPACES
@@ -83,7 +84,13 @@ def _relative_latency(scenario: Scenario, replayed: ReplayResult) -> Floats:
 
 
 def replay_history(
-    settings: Settings, cluster: str, training: Period, replayed: Period, true_slowdowns: pa.Table, seed: int
+    settings: Settings,
+    cluster: str,
+    training: Period,
+    replayed: Period,
+    true_slowdowns: pa.Table,
+    seed: int,
+    names: Collection[str] = (),
 ) -> dict[str, Outcome]:
     """Train on one period of a stored history, and return each policy's outcome in the next.
 
@@ -94,6 +101,7 @@ def replay_history(
         replayed: The period to replay.
         true_slowdowns: The columns victim, aggressor and slowdown (a fraction).
         seed: Breaks ties between nodes.
+        names: The policies to replay. By default, all.
     """
     store = Store(settings.store.path, settings.store.deadline)
     earlier, later = (_load_period(settings, store, cluster, window) for window in (training, replayed))
@@ -104,6 +112,7 @@ def replay_history(
     return {
         name: summarize_replay(name, scenario, replay_scenario(scenario, create(rule_settings), seed=seed, step=step))
         for name, create in POLICIES.items()
+        if name in (names or POLICIES)
     }
 
 

@@ -9,6 +9,7 @@ from litestar import Response, Router, get
 from litestar.exceptions import NotFoundException
 from litestar.params import FromPath
 
+from colocation_advisor.report.name_lookup import expand_subject
 from colocation_advisor.report.tables import DECISION_SCHEMA
 from colocation_advisor.server.api.response_types import DECISION, DECISIONS_PAGE
 from colocation_advisor.server.api.tables import PAGING_PARAMETERS, parse_paging, table_response
@@ -50,10 +51,17 @@ class DecisionReader:
     stored: StoredDecisions
     queue: RecentDecisions
 
-    def find(self, filters: Mapping[str, str], limit: int, period: Period | None = None) -> list[Mapping[str, Any]]:
-        """Return the recent and at most `limit` stored decisions that match all filters, newest first."""
+    def find(
+        self, filters: Mapping[str, str], limit: int, period: Period | None = None, search: str = ""
+    ) -> list[Mapping[str, Any]]:
+        """Return the recent and at most `limit` stored decisions that match all filters, newest first.
+
+        Only the stored ones are selected by `search`; see `featurestore.store.writes.decision_spool.list_decisions`.
+        """
         recent = [_to_row(result.decision) for result in self.queue.recent]
         bounds = {"until": period.until.isoformat()} if period else {}
+        if search:
+            bounds["search"] = search
         rows: dict[object, Mapping[str, Any]] = {
             row["decision"]: row
             for row in (*recent, *self.stored.read({**filters, **bounds}, limit))
@@ -94,6 +102,9 @@ def create_router(
         limit, offset = parse_paging(query)
         rows = reader.find(filters, limit + offset, parse_range(query))
         snapshot = get_snapshot()
+        if "function" in filters and not rows:
+            filters["function"] = expand_subject(filters["function"], snapshot, filters.get("cluster"))
+            rows = reader.find(filters, limit + offset, parse_range(query))
         # Old decisions may belong to a cluster that has since been removed.
         if "cluster" in filters and not rows:
             require_known_cluster(filters["cluster"], configured_clusters, snapshot.clusters)

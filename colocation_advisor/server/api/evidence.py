@@ -8,7 +8,7 @@ from litestar import Router, get
 
 from colocation_advisor.server.api.response_types import EVIDENCE_PAGE
 from colocation_advisor.server.api.tables import Page
-from featurestore.records.finding_parts import Action
+from featurestore.records.actions import Action
 from featurestore.snapshot import Snapshot
 from jobs.config.cluster_names import require_known_cluster
 from jobs.runtime.litestar_setup import HttpRequest, as_problem, read_query, with_query

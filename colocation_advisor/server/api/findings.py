@@ -20,7 +20,7 @@ from colocation_advisor.server.selection import (
 )
 from featurestore.records.findings import Findings
 from featurestore.snapshot import Snapshot
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from jobs.config import Settings, client_factories
 from jobs.runtime.litestar_setup import HttpRequest, read_query, with_query
 from pipeline.errors import BadInput, ColocationError

@@ -14,7 +14,7 @@ from litestar.types import ControllerRouterHandler
 from msgspec import Struct
 
 from featurestore.snapshot import Snapshot
-from featurestore.store.control_store import ItemConflictError, ItemNotFoundError
+from featurestore.store.engine.control_store import ItemConflictError, ItemNotFoundError
 from jobs.hpa.intent_store import IntentStore
 from jobs.runtime.litestar_setup import HttpRequest, MalformedBody, as_problem, parse_object, read_query, with_query
 from jobs.runtime.request_counters import OnFeatureRejection

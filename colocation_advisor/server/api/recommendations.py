@@ -1,18 +1,22 @@
-"""The ``POST /v1/recommendations`` route, which recommends a placement without creating or recording anything."""
+"""The routes below ``/v1/recommendations``, which recommend a placement without creating or recording anything."""
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
-from litestar import Router, post
-from litestar.params import RawBody
+from litestar import Router, get, post
+from litestar.params import PathParameter, RawBody
 
+from colocation_advisor.by_name.catalog import UnknownName
+from colocation_advisor.by_name.query import NameQuery, NoModel
+from colocation_advisor.by_name.reply import NamedRecommendation
 from colocation_advisor.server.schemas import RecommendationRequest
+from colocation_advisor.server.selection import read_granted_namespace
 from jobs.disks.inputs import iter_objects
 from jobs.release_input import ReleaseInput, parse_release
 from jobs.runtime.filter_validation import check_parameters
-from jobs.runtime.litestar_setup import HttpRequest, parse_object, read_query, with_query
+from jobs.runtime.litestar_setup import HttpRequest, as_problem, parse_object, read_query, with_query
 from jobs.runtime.manifest_pods import describe_kinds
 from pipeline.errors import BadInput
 from rules.recommend import Recommendation
@@ -21,15 +25,51 @@ PARAMETERS: Final = {
     "cluster": "Cluster to run the pod in, unless the body names one",
     "mode": "Advice mode, unless the body names one",
 }
+_NAME_PARAMETERS: Final = {
+    "cluster": "The workload's cluster, as /v1/workloads lists it; by default the one that the server runs for",
+    "namespace": "The namespace of a name without a slash. A team must give its namespace here, unless its token is"
+    " that of a service account in that namespace",
+}
+_NAME: Final = (
+    "`namespace/kind/name` such as `shop/deployment/web`, the same without the kind, or a function's name such as"
+    " `guest/resize`. Its slashes may be percent-encoded."
+)
+_ERRORS: Final = {
+    400: "The name is ambiguous, and `detail` lists the full names; or a parameter is invalid",
+    401: "The bearer token is missing, invalid or expired",
+    403: "The token has no access to the namespace or the cluster",
+    404: "The name is unknown in that cluster. A team gets the same reply for a name of another namespace",
+    429: "Too many requests are waiting; try again after the seconds in `Retry-After`",
+    503: "No model has been published yet, or the token cannot be checked now; try again later",
+}
 _FIELDS: Final = RecommendationRequest.__struct_fields__
 MAX_WORKLOADS: Final = 100
 
 #: Takes a request, and its release if the body held more than one Pod. Returns a result for each workload.
 Recommend = Callable[[RecommendationRequest, ReleaseInput | None], list[Recommendation]]
+#: Takes a query, and the cluster that it names.
+RecommendByName = Callable[[NameQuery, str | None], NamedRecommendation]
 
 
-def create_router(recommend: Recommend) -> Router:
-    """Create the route. The `recommend` function raises `BadInput` for an invalid pod."""
+def create_router(recommend: Recommend, recommend_by_name: RecommendByName) -> Router:
+    """Create the routes. Both functions raise `BadInput` for an invalid request."""
+
+    @get(
+        "/v1/recommendations/{name:path}",
+        operation_id="recommendation_by_name",
+        summary="Get the class of a workload or function, what it should avoid, its best nodes and its affinity",
+        description="This route is stable. It changes nothing, and needs no manifest.",
+        problems=_ERRORS,
+        exception_handlers={UnknownName: as_problem(404), NoModel: as_problem(503), PermissionError: as_problem(403)},
+        sync_to_thread=True,
+    )
+    def get_recommendation(
+        request: HttpRequest, name: Annotated[str, PathParameter(description=_NAME)]
+    ) -> NamedRecommendation:
+        parameters = read_query(request)
+        granted = read_granted_namespace(request)
+        query = NameQuery(name.removeprefix("/"), granted or parameters.get("namespace", ""), bool(granted))
+        return recommend_by_name(query, parameters.get("cluster") or None)
 
     @post(
         "/v1/recommendations",
@@ -46,7 +86,8 @@ def create_router(recommend: Recommend) -> Router:
         results = _recommend_all(recommend, body, read_query(request))
         return results[0] if len(results) == 1 else results
 
-    return with_query(create_recommendation, PARAMETERS)
+    routes = [with_query(create_recommendation, PARAMETERS), with_query(get_recommendation, _NAME_PARAMETERS)]
+    return Router("/", route_handlers=routes)
 
 
 def _recommend_all(recommend: Recommend, body: bytes, query: Mapping[str, str]) -> list[Recommendation]:

@@ -14,8 +14,8 @@ from litestar.exceptions import NotFoundException, ServiceUnavailableException
 from litestar.params import RawBody
 from litestar.response import Stream
 
-from featurestore.store.control_store import ControlDump, ControlStore, dump_control_store
-from featurestore.store.decision_spool import ReceiveResult, receive_decisions
+from featurestore.store.engine.control_store import ControlDump, ControlStore, dump_control_store
+from featurestore.store.writes.decision_spool import ReceiveResult, receive_decisions
 from jobs.config import StoreSettings
 from jobs.runtime.digest_headers import REPLICATION_PREFIX, digest_headers, etag_matches, sha256_bytes, sha256_file
 from jobs.runtime.litestar_setup import HttpRequest

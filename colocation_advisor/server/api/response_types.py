@@ -8,7 +8,7 @@ import msgspec
 import pyarrow as pa
 
 from colocation_advisor.report.tables import DECISION_SCHEMA, TABLE_SPECS, TableSpec, select_rows
-from featurestore.records.finding_parts import Action
+from featurestore.records.actions import Action
 from featurestore.snapshot import NEVER, empty_snapshot
 
 #: The columns that a time range adds to a table, and by table the columns of the hourly loss that identify a row.

@@ -1,15 +1,24 @@
 """Sign a browser in and out.
 
 The cookie holds the user's token in encrypted form, and the token is checked like any other. A session therefore
-needs no store, and ends early when its token or its permission does.
+ends early when its token or its permission does. Only the sessions that were signed out are stored.
 """
 
 from litestar import Response, Router, delete, post
+from litestar.exceptions import ServiceUnavailableException
+from litestar.params import JSONBody
 
-from colocation_advisor.server.auth import SESSION_COOKIE, SESSION_PATH, AuthPolicy, read_bearer_token
-from colocation_advisor.server.session_cookie import LIFETIME_S, MAX_TOKEN_BYTES, encrypt_token
+from colocation_advisor.server.auth import (
+    SESSION_COOKIE,
+    SESSION_PATH,
+    AuthPolicy,
+    read_bearer_token,
+    read_session_cookie,
+)
+from colocation_advisor.server.ended_sessions import ENDED_SESSIONS_PATH, Session
+from colocation_advisor.server.session_cookie import LIFETIME_S, MAX_TOKEN_BYTES, decrypt_token, encrypt_token
 from jobs.runtime.litestar_setup import HttpRequest
-from pipeline.errors import BadInput
+from pipeline.errors import BadInput, ColocationError
 
 
 def create_router(auth: AuthPolicy) -> Router:
@@ -31,11 +40,38 @@ def create_router(auth: AuthPolicy) -> Router:
             )
         return _set_cookie(request, encrypt_token(token, auth.session_secret), LIFETIME_S)
 
-    @delete(SESSION_PATH, operation_id="sign_out", summary="Delete the session's cookie", read_only=True)
-    async def sign_out(request: HttpRequest) -> Response[None]:
+    @delete(
+        SESSION_PATH,
+        operation_id="sign_out",
+        summary="End the session on every server, and delete its cookie",
+        problems=(503,),
+        read_only=True,
+        sync_to_thread=True,
+    )
+    def sign_out(request: HttpRequest) -> Response[None]:
+        cookie = read_session_cookie(dict(request.scope))
+        if decrypt_token(cookie, auth.session_secret):
+            end(Session.from_cookie(cookie))
         return _set_cookie(request, "", 0)
 
-    return Router("/", route_handlers=[sign_in, sign_out])
+    @post(
+        ENDED_SESSIONS_PATH,
+        operation_id="replicated_sign_out",
+        summary="Report a session that has ended (for replicas)",
+        status_code=204,
+        problems=(503,),
+        sync_to_thread=True,
+    )
+    def receive_sign_out(data: JSONBody[Session]) -> None:
+        end(data)
+
+    def end(session: Session) -> None:
+        try:
+            auth.ended_sessions.add(session)
+        except ColocationError as error:
+            raise ServiceUnavailableException("the end of the session could not be stored; try again") from error
+
+    return Router("/", route_handlers=[sign_in, sign_out, receive_sign_out])
 
 
 def _set_cookie(request: HttpRequest, value: str, lifetime_s: int) -> Response[None]:

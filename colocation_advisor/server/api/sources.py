@@ -11,8 +11,8 @@ from litestar import Router, get
 
 from colocation_advisor.report.source_advice import suggest_fix
 from featurestore.snapshot import NEVER, OUT_OF_TIME, Snapshot
-from featurestore.store import queries
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import queries
 from jobs.config import Settings
 from jobs.runtime.litestar_setup import HttpRequest, read_query
 from jobs.runtime.status_files import SourceHealth, health_from_table, latest_health, merge_health, read_shared_status

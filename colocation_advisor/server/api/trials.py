@@ -9,7 +9,7 @@ from litestar.exceptions import PermissionDeniedException
 from litestar.params import RawBody
 
 from featurestore.records.trials import Design, TrialStatus
-from featurestore.store.control_store import ControlStore
+from featurestore.store.engine.control_store import ControlStore
 from jobs.config import Settings
 from jobs.runtime.litestar_setup import HttpRequest, as_problem, parse_object, read_query
 from jobs.trial import lifecycle, trial_store

@@ -9,7 +9,7 @@ from prometheus_client.metrics_core import Metric
 
 from colocation_advisor.server.metrics.gauge_builders import gauge_from_counts, limit_by_namespace
 from diagnosis.problems.published import read_findings, read_plan
-from diagnosis.problems.titles import describe_problem_effect
+from diagnosis.problems.titles import describe_problem_effect, explain_severity
 from diagnosis.team_access.namespaces import identify_for_receiver, identify_for_victim, map_function_teams
 from featurestore.records.findings import Findings
 from featurestore.records.problems import Alert
@@ -60,6 +60,7 @@ def _label_alerts(snapshot: Snapshot, cluster: str) -> Iterator[tuple[tuple[str,
         if alert.namespace == aggressor_namespace != victim_namespace:  # The advisor reports on itself.
             link = problem
         if alert.namespace == victim_namespace and finding.worst_times and not finding.harm.is_disruptive:
-            alert = replace(alert, summary=f"{alert.summary}: {describe_problem_effect(finding)}")
+            effect = "; ".join(filter(None, [describe_problem_effect(finding), explain_severity(finding)]))
+            alert = replace(alert, summary=f"{alert.summary}: {effect}")
         copied = (str(getattr(alert, label)) for label in _COPIED_LABELS)
         yield (cluster, alert.namespace, aggressor_namespace, link, problem, *copied), alert

@@ -1,7 +1,7 @@
 """Metrics about the results of admission decisions. Live counters are in `jobs.runtime.request_counters`."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
@@ -29,11 +29,23 @@ _HARM_METRICS = (
 )
 
 
+def refusal_metric(namespaces: Iterable[str]) -> Metric:
+    """Return the gauge of the namespaces that get no learned terms for now."""
+    family = GaugeMetricFamily(
+        "colocation_terms_refused",
+        "1 while a namespace gets no learned terms, because the API server refused pods that had them",
+        labels=("pod_namespace",),
+    )
+    for namespace in namespaces:
+        family.add_metric((namespace,), 1)
+    return family
+
+
 def outcome_metrics(outcomes: Sequence[OutcomeStatus]) -> Iterator[Metric]:
     """Yield gauges for the harm that was avoided, the pods on a recommended node, and their relative latency."""
     pods = GaugeMetricFamily(
         "colocation_decided_pods",
-        "Scheduled pods with a stored decision, by whether they ran on a top-ranked node",
+        "Scheduled pods with a stored decision, by whether they ran on an expected or top-ranked node",
         labels=_OUTCOME_LABELS,
     )
     latency = GaugeMetricFamily(

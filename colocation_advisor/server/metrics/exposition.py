@@ -50,6 +50,7 @@ class MetricsExporter:
         get_load_status: Returns the statistics of snapshot loads.
         get_watches: Returns the status of this worker's watches.
         get_trials: Returns the stored trials with their latest results.
+        get_refusals: Returns the namespaces in which a policy refuses the learned terms.
         sleep: Used to throttle rendering during a reload.
     """
 
@@ -63,6 +64,7 @@ class MetricsExporter:
         get_load_status: Callable[[], pipeline_health.SnapshotLoadStatus] = pipeline_health.SnapshotLoadStatus,
         get_watches: Callable[[], Sequence[WatchStatus]] = tuple,
         get_trials: Callable[[], Sequence[TrialStatus]] = tuple,
+        get_refusals: Callable[[], Iterable[str]] = tuple,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
         self._counters = counters
@@ -72,6 +74,7 @@ class MetricsExporter:
         self._get_load_status = get_load_status
         self._get_watches = get_watches
         self._get_trials = get_trials
+        self._get_refusals = get_refusals
         self._sleep = sleep
         self._snapshot: Snapshot | None = None
         # Compressed, because the text for a large cluster takes megabytes.
@@ -101,6 +104,7 @@ class MetricsExporter:
     def _live_families(self, now: float) -> Iterator[Metric]:
         status = read_shared_status(self._directory)
         yield from self._counters.collect()
+        yield decision_outcomes.refusal_metric(self._get_refusals())
         if self._alerts is not None:
             yield from self._alerts.collect(datetime.fromtimestamp(now, UTC))
         if (snapshot := self._snapshot) is not None and self._freshness is not None:

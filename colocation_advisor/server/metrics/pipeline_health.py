@@ -10,7 +10,7 @@ from datetime import datetime
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily
 from prometheus_client.metrics_core import Metric
 
-from featurestore.store.gaps import GapSummary
+from featurestore.store.writes.gaps import GapSummary
 from jobs.runtime.status_files import SourceHealth, SupervisorStatus, WatchStatus, WriterStatus
 
 _SOURCE_LABELS = ("cluster", "source")
@@ -84,7 +84,7 @@ def gap_metrics(gaps: Iterable[GapSummary]) -> Iterator[Metric]:
 
 
 def store_metrics(status: SupervisorStatus) -> Iterator[Metric]:
-    """Yield the free disk space, the damaged files that were recovered from, and those that need a restore."""
+    """Yield the store's free space, the damaged files that were recovered from, and those that need a restore."""
     kept = GaugeMetricFamily(
         "colocation_store_damaged_files", "Damaged files that were moved aside and not deleted yet", labels=("kind",)
     )
@@ -98,6 +98,17 @@ def store_metrics(status: SupervisorStatus) -> Iterator[Metric]:
     yield from (kept, unusable)
     yield GaugeMetricFamily(
         "colocation_store_disk_free_ratio", "Share of the store's disk that is free", status.disk_free_ratio
+    )
+    capacity = status.run_capacity
+    yield GaugeMetricFamily(
+        "colocation_store_run_capacity_seconds",
+        "Period whose runs fit into store.max_size at their present rate",
+        capacity.seconds if capacity else None,
+    )
+    yield GaugeMetricFamily(
+        "colocation_store_retention_seconds",
+        "The setting store.retention, while the capacity is known",
+        capacity.retention_s if capacity else None,
     )
 
 

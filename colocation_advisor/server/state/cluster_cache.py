@@ -6,7 +6,7 @@ collection pauses with 50,000 pods.
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -15,6 +15,7 @@ from pipeline.clients import api_paths
 from pipeline.clients.watch import ObjectIdentity, WatchCache, WatchCacheGroup, WatchSource, namespaced_name
 from pipeline.collectors import workflows
 from pipeline.objects.pods import MAX_CONDITIONS
+from pipeline.objects.quantity import parse_quantity
 from pipeline.records import Node, Pod, PodSelection, Workflow
 from rules.view.pod_groups import count_fields
 from rules.view.policy_settings import CrossNamespaceQuotas
@@ -25,6 +26,7 @@ NON_TERMINAL_PODS = "status.phase!=Succeeded,status.phase!=Failed"
 #: Interned values are pruned after this many fields were read, plus one for each cached pod. Pruning is necessary
 #: because each pod can have its own values: OpenWhisk labels a pod with its name.
 _INTERN_SLACK: Final = 20_000
+_ROUNDING: Final = 1e-9
 
 
 class _Labelled(msgspec.Struct):
@@ -56,11 +58,24 @@ class _ScopeSelector(msgspec.Struct, rename="camel"):
 class _QuotaSpec(msgspec.Struct, rename="camel"):
     scopes: list[str] | None = None
     scope_selector: _ScopeSelector | None = None
+    hard: dict[str, str] | None = None
+
+
+class _QuotaStatus(msgspec.Struct):
+    used: dict[str, str] | None = None
 
 
 class _Quota(msgspec.Struct):
     metadata: ObjectIdentity
     spec: _QuotaSpec = msgspec.field(default_factory=_QuotaSpec)
+    status: _QuotaStatus = msgspec.field(default_factory=_QuotaStatus)
+
+
+class _QuotaState(NamedTuple):
+    """Whether a quota limits terms across namespaces, and what it has left for any pod, by its own keys."""
+
+    limits_affinity: bool
+    left: Mapping[str, float]
 
 
 _QUOTAS = msgspec.json.Decoder(_Quota)
@@ -78,7 +93,6 @@ class ClusterCache(WatchCacheGroup):
         annotations: Pod annotations to keep.
         node: Decodes a node.
         on_pod: Called with each pod, and whether it still exists.
-        watches_quotas: Whether to watch ResourceQuotas, which matter only for terms that reach other namespaces.
     """
 
     def __init__(
@@ -88,7 +102,6 @@ class ClusterCache(WatchCacheGroup):
         annotations: Sequence[str],
         node: Callable[[msgspec.Raw], Node] = objects.parse_node,
         on_pod: Callable[[Pod, bool], None] = lambda pod, exists: None,
-        watches_quotas: bool = False,
     ) -> None:
         self._annotations = tuple(annotations)
         self._node = node
@@ -109,9 +122,8 @@ class ClusterCache(WatchCacheGroup):
         self._services = WatchCache(source, api_paths.SERVICES.path(), _read_service, namespaced_name)
         self._namespaces = WatchCache(source, api_paths.NAMESPACES.path(), _read_namespace, _name)
         self._workflows = WatchCache(source, workflows.PATH, _read_workflow, namespaced_name, optional=True)
-        self._quotas = WatchCache(source, api_paths.QUOTAS.path(), _read_quota, namespaced_name)
-        optional = [self._quotas] if watches_quotas else []
-        super().__init__(self._nodes, self._pods, self._services, self._namespaces, self._workflows, *optional)
+        self._quotas = WatchCache(source, api_paths.QUOTAS.path(), _read_quota, namespaced_name, optional=True)
+        super().__init__(self._nodes, self._pods, self._services, self._namespaces, self._workflows, self._quotas)
 
     @property
     def synced(self) -> bool:
@@ -153,8 +165,20 @@ class ClusterCache(WatchCacheGroup):
 
     def quotas(self) -> CrossNamespaceQuotas:
         """Return the namespaces with a quota on cross-namespace affinity. Before the first list, any may have one."""
-        limited = {namespace for (namespace, _), has_scope in list(self._quotas.items.items()) if has_scope}
+        limited = {namespace for (namespace, _), quota in list(self._quotas.items.items()) if quota.limits_affinity}
         return CrossNamespaceQuotas(frozenset(limited if self._quotas.synced.is_set() else "*"))
+
+    def would_show(self, namespace: str, manifest: Mapping[str, Any]) -> bool:
+        """Return whether the pods are watched, and no quota without a scope is too full for this one."""
+        quotas = [quota for (home, _), quota in list(self._quotas.items.items()) if home == namespace]
+        if not quotas:
+            return self.synced
+        pod = objects.pod_from_mapping(manifest)
+        amounts = {"pods": 1.0, "count/pods": 1.0, **pod.requests}
+        amounts |= {f"requests.{name}": amount for name, amount in pod.requests.items()}
+        amounts |= {f"limits.{name}": amount for name, amount in pod.limits.items()}
+        lacks = (amounts[key] - left for quota in quotas for key, left in quota.left.items() if key in amounts)
+        return self.synced and all(lack <= _ROUNDING for lack in lacks)
 
     def may_have_namespace(self, name: str) -> bool:
         """Return whether a namespace exists, or the namespaces have not been listed yet."""
@@ -222,11 +246,18 @@ def _read_service(raw: msgspec.Raw) -> tuple[Key, Mapping[str, str]]:
     return (service.metadata.namespace, service.metadata.name), selector or {}
 
 
-def _read_quota(raw: msgspec.Raw) -> tuple[Key, bool]:
+def _read_quota(raw: msgspec.Raw) -> tuple[Key, _QuotaState]:
     quota = _QUOTAS.decode(raw)
     expressions = (quota.spec.scope_selector or _ScopeSelector()).match_expressions or ()
     scopes = (*(quota.spec.scopes or ()), *(expression.scope_name for expression in expressions))
-    return (quota.metadata.namespace, quota.metadata.name), "CrossNamespacePodAffinity" in scopes
+    left = {}
+    # A scope may exclude the pod, so such a quota could be full for ever without being the reason for a refusal.
+    for key, text in ({} if scopes else quota.spec.hard or {}).items():
+        hard = parse_quantity(text)
+        used = parse_quantity((quota.status.used or {}).get(key, ""))
+        # The API server admits no pod until the quota's usage is known.
+        left[key] = float(hard.value - used.value) if hard and used else 0.0
+    return (quota.metadata.namespace, quota.metadata.name), _QuotaState("CrossNamespacePodAffinity" in scopes, left)
 
 
 def _read_workflow(raw: msgspec.Raw) -> tuple[Key, Workflow]:

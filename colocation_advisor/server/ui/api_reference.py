@@ -5,8 +5,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 from xml.etree.ElementTree import Element
 
-from colocation_advisor.report.html import build_table
-from colocation_advisor.report.markup import element
+from colocation_advisor.report.render.html import build_table
+from colocation_advisor.report.render.markup import element
 
 _Json = Mapping[str, Any]
 

@@ -16,12 +16,12 @@ from colocation_advisor.report.incidents import (
     format_usage,
     scale_plot,
 )
-from colocation_advisor.report.markup import element
-from colocation_advisor.report.plots import MAX_VICTIM_ROWS, Values
+from colocation_advisor.report.render.markup import element
+from colocation_advisor.report.render.plots import MAX_VICTIM_ROWS, Values
 from colocation_advisor.server.ui.context import Context
 from diagnosis.findings.pair_plots import PairPlot
 from featurestore.records.incidents import NO_POD, OTHER_PODS, Incident, SharedResource
-from featurestore.store.timelines import MAX_REPLICAS, OTHERS, Timeline, Usage
+from featurestore.store.reads.timelines import MAX_REPLICAS, OTHERS, Timeline, Usage
 from pipeline.formats import format_cores, format_mebibytes
 from pipeline.objects.revisions import Rollout
 

@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from typing import Final
 
-from colocation_advisor.report.html import build_table, collapse
-from colocation_advisor.report.markup import element
+from colocation_advisor.report.render.html import build_table, collapse
+from colocation_advisor.report.render.markup import element
 from colocation_advisor.server.ui.context import Content
 from colocation_advisor.server.ui.parts import note
 from featurestore.records.interference_classes import CLASS_SCORES, PREDICTED_COUNTS, read_class_scores

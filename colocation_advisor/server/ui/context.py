@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from litestar.exceptions import PermissionDeniedException
 
-from colocation_advisor.report.markup import element
+from colocation_advisor.report.render.markup import element
 from colocation_advisor.report.selection import Selection, hide_kubeconfig
 from colocation_advisor.server.api.decisions import DecisionReader
 from colocation_advisor.server.api.evidence import Explain
@@ -29,9 +29,10 @@ from diagnosis.team_access.namespaces import Namespace, make_alias, select_names
 from featurestore.records.findings import Finding, Findings, NoisyNeighbour, Subject
 from featurestore.records.incidents import Incident
 from featurestore.records.problems import Problem
+from featurestore.records.subjects import Subjects
 from featurestore.records.trials import TrialStatus
-from featurestore.snapshot import Snapshot, iter_rows
-from featurestore.store.database import Store
+from featurestore.snapshot import Snapshot, iter_rows, read_subjects
+from featurestore.store.engine.database import Store
 from jobs.config import Settings
 from pipeline.errors import BadInput
 from pipeline.workload_names import FOREIGN_WORKLOAD, replace_names
@@ -53,6 +54,7 @@ class Backend:
     get_trials: Callable[[], Sequence[TrialStatus]]
     decisions: DecisionReader
     explain: Explain
+    get_refusals: Callable[[], Mapping[str, datetime]] = dict
 
 
 @dataclass(frozen=True)
@@ -137,11 +139,11 @@ class Context:
         return self.query[parameter]
 
     def require_workload(self, parameter: str) -> str:
-        """Like `require`, for a workload's name. A short name is expanded."""
+        """Like `require`, for a workload's name. A short name or a function's name is expanded."""
         name = self.require(parameter)
         if name.startswith(FOREIGN_WORKLOAD) and not self.selection.is_restricted:  # A team has sent this link.
             return next((full for full in self.names if make_alias(self.snapshot, full) == name), name)
-        return next((full for full, short in self.names.items() if short == name), name)
+        return self.subjects.find(name, self.names) or name
 
     def table(self, name: str, **equal: str) -> pa.Table:
         """Return the cluster's rows of a snapshot table whose columns have the given values."""
@@ -190,6 +192,11 @@ class Context:
     def webhook(self) -> Mapping[str, WebhookStatus]:
         """Whether the webhook acts on each finding, by its ID."""
         return check_own_webhook(self.findings, self.selection, self._backend.settings, self.now)
+
+    @property
+    def subjects(self) -> Subjects:
+        """The functions of the cluster's workloads."""
+        return read_subjects(self.snapshot, self.cluster)
 
     @cached_property
     def names(self) -> dict[str, str]:

@@ -1,14 +1,15 @@
 """The health of the data sources, and the warnings that every page shows."""
 
+from collections.abc import Sequence
 from xml.etree.ElementTree import Element
 
-from colocation_advisor.report.markup import element
-from colocation_advisor.report.trial_wording import describe_halt
+from colocation_advisor.report.render.markup import element
+from colocation_advisor.report.trials.trial_wording import describe_halt
 from colocation_advisor.server.api.sources import SYSTEMS, Source
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import MISSING, Cell, TitledTable, count_cell, render_listings, time_cell
 from colocation_advisor.server.ui.parts import note, tiles
-from jobs.runtime.status_files import latest_health, read_shared_status
+from jobs.runtime.status_files import RunCapacity, latest_health, read_shared_status
 from jobs.trial.lifecycle import format_reset_command
 from pipeline.errors import ColocationError
 from pipeline.formats import format_duration, join_names
@@ -18,7 +19,6 @@ def render_health(context: Context) -> Content:
     """Show whether the data and the model are current."""
     report = context.backend.get_sources()
     sources = [source for source in report.items if source.cluster == context.cluster]
-    working = sum(source.outcome == "ok" and not source.stale for source in sources)
     yield element("h1", "", "Health")
     if report.stale:
         yield element(
@@ -26,12 +26,22 @@ def render_health(context: Context) -> Content:
             "warning",
             "The results are stale, so the webhook no longer separates noisy neighbours.",
         )
+    for namespace, until in context.backend.get_refusals().items():
+        text = (
+            f"The API server refused pods with the advisor's terms in the namespace {namespace}, so its pods get no"
+            f" learned terms until {time_cell(until).text}. Allow preferred affinity in your admission policy, or set"
+            " that namespace to declared in advice.namespaces."
+        )
+        yield element("p", "warning", text)
     if context.cluster in report.training_behind_s:
         yield element("p", "warning", _describe_backlog(report.training_behind_s[context.cluster]))
+    status = read_shared_status(context.backend.directory)
+    if status and status.run_capacity:
+        yield _render_capacity(status.run_capacity)
     yield from (element("p", "problem", _describe_failure(source)) for source in sources if source.fix)
     yield tiles(
         {
-            "Sources that work": f"{working} of {len(sources)}",
+            "Sources that work": _count_working(sources),
             "Age of the results": _age_cell(report.age_s).text,
             "Workloads checked": f"{context.findings.assessed:,} of {context.findings.workloads:,}",
         }
@@ -71,6 +81,9 @@ def render_warnings(context: Context) -> Content:
     else:
         health = latest_health(context.backend.get_snapshot(), read_shared_status(context.backend.directory))
     failed = [each.source for each in health if each.cluster == context.cluster and each.outcome == "failed"]
+    if failed and not context.selection.is_restricted:  # Only the store knows of a success after a job was killed.
+        sources = context.backend.get_sources().items
+        failed = [each.source for each in sources if each.cluster == context.cluster and each.outcome == "failed"]
     if names := join_names([name for name in failed if name in SYSTEMS], len(SYSTEMS)):
         text = f"The last collection of {names} failed, so this page may show old states. "
         yield element("p", "warning", text, _advise(context))
@@ -92,6 +105,14 @@ def render_warnings(context: Context) -> Content:
             )
 
 
+def _count_working(sources: Sequence[Source]) -> str:
+    """A source that has had nothing to deliver, such as the drives of a cluster without any, is counted apart."""
+    healthy = [source for source in sources if source.outcome == "ok" and not source.stale]
+    n_empty = sum(not source.rows_total for source in healthy)
+    text = f"{len(healthy) - n_empty} of {len(sources) - n_empty}"
+    return f"{text}, and {n_empty} without data" if n_empty else text
+
+
 def _advise(context: Context) -> Element | str:
     return "Tell the platform team." if context.selection.is_restricted else context.link("See why", "health")
 
@@ -111,6 +132,18 @@ def _describe_backlog(behind_s: float | None) -> str:
         f"The last training ran out of time, and {state}. The next training continues its work."
         " If this recurs, raise schedule.job_limit or the CPU request."
     )
+
+
+def _render_capacity(capacity: RunCapacity) -> Element:
+    retention = format_duration(capacity.retention_s)
+    if capacity.seconds >= capacity.retention_s:
+        return note(f"All {retention} of runs will fit into the store.")
+    text = (
+        f"About {format_duration(capacity.seconds)} of runs will fit into the store, so they expire before the"
+        f" retention of {retention}. The model keeps what it learned from them. Enlarge the volume or store.max_size,"
+        " or shorten store.retention."
+    )
+    return element("p", "warning", text)
 
 
 def _age_cell(age_s: float | None) -> Cell:

@@ -10,7 +10,7 @@ from colocation_advisor.report.incidents import (
     name_cause,
     tell_incident,
 )
-from colocation_advisor.report.markup import element
+from colocation_advisor.report.render.markup import element
 from colocation_advisor.server.ui.charts import render_incident
 from colocation_advisor.server.ui.context import Context
 from colocation_advisor.server.ui.listing import (

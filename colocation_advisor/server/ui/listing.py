@@ -12,9 +12,9 @@ from typing import Any, Final, NamedTuple
 from xml.etree.ElementTree import Element
 
 from colocation_advisor.report.blocks import list_filled_columns
-from colocation_advisor.report.html import build_table
-from colocation_advisor.report.markup import element
-from colocation_advisor.report.plots import render_meter
+from colocation_advisor.report.render.html import build_table
+from colocation_advisor.report.render.markup import element
+from colocation_advisor.report.render.plots import render_meter
 from colocation_advisor.server.ui.context import Content, Context
 from jobs.runtime.filter_validation import parse_count
 from pipeline.formats import join_names
@@ -127,7 +127,7 @@ def render_details(context: Context, *listings: TitledTable) -> Content:
 def render_listing(context: Context, listing: TitledTable) -> Element:
     """Render the rows that the URL selects, without the columns that are empty in the whole listing."""
     section = element("section", "", element("h2", "", listing.title))
-    rows = [row for row in listing.rows if _matches(row, context.query)]
+    rows = [row for row in listing.rows if is_selected(row, context.query)]
     if not rows:
         section.append(element("p", "quiet", "No row matches the filters." if listing.rows else listing.empty))
         return section
@@ -154,7 +154,8 @@ def render_listing(context: Context, listing: TitledTable) -> Element:
     return section
 
 
-def _matches(row: Cells, query: Mapping[str, str]) -> bool:
+def is_selected(row: Cells, query: Mapping[str, str]) -> bool:
+    """Return whether a row matches the namespace and the search of a request."""
     namespace = query.get("namespace")
     namespaces = {cell.namespace for cell in row if cell.namespace}
     if namespace and namespaces and namespace not in namespaces:

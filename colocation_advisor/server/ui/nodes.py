@@ -9,7 +9,7 @@ from xml.etree.ElementTree import Element
 from litestar.exceptions import NotFoundException
 
 from colocation_advisor.report.incidents import format_usage
-from colocation_advisor.report.markup import element
+from colocation_advisor.report.render.markup import element
 from colocation_advisor.server.ui.charts import render_usage
 from colocation_advisor.server.ui.context import Content, Context, Row
 from colocation_advisor.server.ui.incidents import list_incidents
@@ -37,7 +37,7 @@ from diagnosis.findings.node_map import insert_peaks, locate_findings, read_resi
 from featurestore.records.findings import Finding
 from featurestore.records.incidents import SharedResource
 from featurestore.snapshot import iter_rows
-from featurestore.store.timelines import Usage, read_usage
+from featurestore.store.reads.timelines import Usage, read_usage
 from pipeline.formats import capitalize, format_number, format_share
 
 _HEADERS = ("Node", "State", "Type", "#Victims", "#Pods", "#CPUs", "#CPU requested", "#CPU now", "#Memory now")

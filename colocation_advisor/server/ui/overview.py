@@ -8,16 +8,16 @@ from typing import Final
 import pyarrow as pa
 
 from colocation_advisor.report.blocks import ProblemCard
-from colocation_advisor.report.html import TOP_PROBLEMS, render_block, render_costs
 from colocation_advisor.report.incidents import describe_shortage
-from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import outline_edits, outline_scope
 from colocation_advisor.report.problems import (
     count_leading,
     describe_result,
     outline_problems,
 )
-from colocation_advisor.report.timeline import render_problem_timeline
+from colocation_advisor.report.render.html import TOP_PROBLEMS, render_block, render_costs
+from colocation_advisor.report.render.markup import element
+from colocation_advisor.report.render.timeline import render_problem_timeline
 from colocation_advisor.report.wording import describe_blind_spots
 from colocation_advisor.server.ui.charts import render_incident, render_trend
 from colocation_advisor.server.ui.context import Content, Context
@@ -73,7 +73,8 @@ def render_overview(context: Context) -> Content:
     if problems:
         yield render_problems(context)
         yield from render_problem_timeline(findings, problems, loss, names, partial(_locate_harm, context))
-    edits = outline_edits(findings.plan, problems[: count_leading(problems, TOP_PROBLEMS)], names, PAGE_SIZE)
+    leading = problems[: count_leading(problems, TOP_PROBLEMS)]
+    edits = outline_edits(findings.plan, leading, names, PAGE_SIZE, shows_plan=False)
     if edits.blocks:
         yield element("section", "", element("h2", "", edits.title), *map(render_block, edits.blocks))
     yield from render_risks(context, findings.risks)

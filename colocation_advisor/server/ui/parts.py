@@ -7,11 +7,11 @@ from xml.etree.ElementTree import Element
 
 from colocation_advisor.report import wording
 from colocation_advisor.report.blocks import ProblemCard
-from colocation_advisor.report.html import TOP_PROBLEMS, fold_problems, render_block, render_problem
-from colocation_advisor.report.markup import element
-from colocation_advisor.report.node_map import MAP_TITLE, render_map
-from colocation_advisor.report.outline import measure_loss, outline_risks
+from colocation_advisor.report.outline import outline_risks
 from colocation_advisor.report.problems import count_leading, outline_problems, read_last_harm
+from colocation_advisor.report.render.html import TOP_PROBLEMS, fold_problems, render_block, render_problem
+from colocation_advisor.report.render.markup import element
+from colocation_advisor.report.render.node_map import MAP_TITLE, render_map
 from colocation_advisor.server.ui.charts import render_timeline, render_usage
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import (
@@ -26,10 +26,11 @@ from diagnosis.findings.node_map import read_node_map, read_node_memory
 from diagnosis.problems.grouping import list_problems
 from diagnosis.problems.range_details import add_time_before
 from diagnosis.problems.titles import describe_part, name_cause
-from featurestore.records.finding_parts import Action, Severity
-from featurestore.records.findings import Finding, NoisyNeighbour
+from featurestore.records.actions import Action
+from featurestore.records.finding_parts import Severity
+from featurestore.records.findings import Finding
 from featurestore.records.risks import Risk
-from featurestore.store.timelines import read_timeline, read_usage
+from featurestore.store.reads.timelines import read_timeline, read_usage
 from pipeline.errors import ColocationError
 from pipeline.formats import capitalize
 
@@ -62,6 +63,9 @@ def tiles(figures: Mapping[str, str]) -> Element:
 def render_problems(context: Context, selected: Iterable[Finding] | None = None) -> Element:
     """Show a card for each current problem, or cards that describe only the `selected` findings."""
     problems = None if selected is None else list_problems(context.findings, selected)
+    if problems and context.selection.time_range:
+        harmless = {each.id for each in context.findings.problems if not each.is_current}
+        problems = [each for each in problems if each.id not in harmless]
     cards = outline_problems(context.findings, context.names, problems)[:PAGE_SIZE]
     entries = []
     for card in cards:
@@ -94,7 +98,11 @@ def read_stored[Result](context: Context, read: Callable[..., Result | None], **
     except ColocationError as error:
         cause = "" if context.selection.is_restricted else f" ({error})"
         return note(f"The history cannot be read now{cause}. Reload the page to try again.")
-    return note("Too little usage is stored for it in this range.") if result is None else result
+    if result is None:
+        return note(
+            "Too little usage is stored for it in this range. Usage comes from Prometheus or imported windows."
+        )
+    return result
 
 
 def render_history(context: Context, workload: str, first: Sequence[str], *, is_throttled: bool = False) -> Element:
@@ -113,12 +121,15 @@ def render_history(context: Context, workload: str, first: Sequence[str], *, is_
     return panel(title, render_timeline(context, timeline, workload, is_throttled=is_throttled))
 
 
-def render_workload_usage(context: Context, workload: str, proposed: Mapping[str, float] | None = None) -> Content:
+def render_workload_usage(
+    context: Context, workload: str, proposed: Mapping[str, float] | None = None, *, explain_absence: bool = True
+) -> Content:
     """Draw a workload's CPU and memory against its request, or only the resources that have `proposed` totals."""
     name = context.shorten(workload)
     usages = read_stored(context, read_usage, workload=workload)
     if isinstance(usages, Element):
-        yield panel(f"Usage of {name}", usages)
+        if explain_absence:
+            yield panel(f"Usage of {name}", usages)
         return
     for resource, usage in usages.items():
         if not proposed or any(setting.startswith(resource) for setting in proposed):
@@ -171,12 +182,15 @@ def list_findings(context: Context, title: str, findings: Sequence[Finding]) -> 
 
 def _describe_state(context: Context, finding: Finding) -> list[Cell]:
     state = finding.state
-    lost_s = measure_loss([finding]) if isinstance(finding, NoisyNeighbour) else finding.request_s
+    lost_s = finding.request_s or finding.harm.wait_s
     label = state.label
     severity_tone = "" if finding.is_solved else _SEVERITY_TONES[finding.severity]
+    severity = Cell(finding.severity, list(Severity).index(finding.severity), tone=severity_tone)
+    if finding.is_background:
+        severity = Cell("background", len(Severity), tone="quiet")
     if until := context.accepted.get(finding.subject):
         label += f", accepted until {until}"
-    last_seen = time_cell(read_last_harm(finding))
+    last_seen = time_cell(read_last_harm(finding, context.findings.until))
     if finding.is_solved and finding.since and finding.last_seen and finding.last_seen > finding.since:
         # The proof has the small rest. A range after the fix has nothing else.
         is_rest = context.findings.since is not None and context.findings.since >= finding.since
@@ -184,7 +198,7 @@ def _describe_state(context: Context, finding: Finding) -> list[Cell]:
     return [
         Cell(wording.format_cost(finding), lost_s),
         last_seen,
-        Cell(finding.severity, list(Severity).index(finding.severity), tone=severity_tone),
+        severity,
         Cell(label, tone="" if state.is_open else "good"),
     ]
 

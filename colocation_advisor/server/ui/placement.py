@@ -9,11 +9,11 @@ import msgspec
 
 from colocation_advisor.manifest_evaluation import load_cluster, recommend_release
 from colocation_advisor.report.blocks import Patch
-from colocation_advisor.report.html import build_table, collapse, render_block
-from colocation_advisor.report.markup import element
 from colocation_advisor.report.recommendation import describe_outcome, tabulate_nodes
 from colocation_advisor.report.release import find_verdict, outline_release
-from colocation_advisor.report.trial_html import render_trials
+from colocation_advisor.report.render.html import build_table, collapse, render_block
+from colocation_advisor.report.render.markup import element
+from colocation_advisor.report.trials.trial_html import render_trials
 from colocation_advisor.report.wording import build_shortener
 from colocation_advisor.server.api.recommendations import MAX_WORKLOADS
 from colocation_advisor.server.ui.context import Content, Context, Row
@@ -40,7 +40,7 @@ from pipeline.yaml_output import dump_yaml
 from rules.recommend import RankedNode
 from rules.view.policy_settings import MODES, Mode
 
-#: Only this many of the newest decisions can be searched and sorted.
+#: Only this many of the newest decisions that match the search can be sorted.
 _MAX_DECISIONS: Final = 500
 _PAGE_SIZE: Final = 10
 _MAX_NODES: Final = 20
@@ -78,6 +78,7 @@ def render_placement(context: Context) -> Content:
 
 def list_decisions(context: Context, page_size: int, **filters: str) -> TitledTable:
     """List the newest admission decisions that match the filters."""
+    search = context.query.get("search", "").strip()
     rows = [
         [
             time_cell(row["at"]),
@@ -88,11 +89,11 @@ def list_decisions(context: Context, page_size: int, **filters: str) -> TitledTa
             node_cell(row.get("node")),
         ]
         for row in context.backend.decisions.find(
-            {"cluster": context.cluster, **filters}, _MAX_DECISIONS, context.selection.time_range
+            {"cluster": context.cluster, **filters}, _MAX_DECISIONS, context.selection.time_range, search
         )[:_MAX_DECISIONS]
     ]
     headers = ("Time", "Pod", "Workload", "Mode", "Outcome", "Ran on")
-    empty = "No decision of the webhook was found in this range."
+    empty = f"No decision of the webhook {'matches the search' if search else 'was found'} in this range."
     if context.backend.settings.replica.writer:
         empty += " This server is a replica, and forgets older decisions. Open this page on the writer to see them."
     return TitledTable("Latest decisions", headers, rows, empty, page_size)
@@ -161,7 +162,8 @@ def _read_release(body: bytes, namespace: str | None) -> ReleaseInput:
 
 
 def _describe_outcome(decision: Row) -> str:
-    return str(decision["outcome"]) if decision["satisfiable"] else f"{decision['outcome']}; no node fits"
+    outcome = str(decision["outcome"]).replace("_", " ")
+    return outcome if decision["satisfiable"] else f"{outcome}; no node fits"
 
 
 def _render_reasons(context: Context, document: Row) -> Content:
@@ -209,7 +211,7 @@ def _render_form(context: Context) -> Element:
 
 def _build_example(context: Context) -> Row:
     """Return a manifest of the first victim for whose kind one can be written."""
-    functions = set(context.table("functions")["function"].to_pylist())
+    functions = set(context.table("functions")["function"].to_pylist()) - context.subjects.workloads
     for pair in context.open_pairs:
         victim = WorkloadName.parse(pair.victim)
         if pair.victim in functions:
@@ -221,11 +223,13 @@ def _build_example(context: Context) -> Row:
 
 def _build_workload(workload: WorkloadName) -> Row:
     api_version, kind = _EXAMPLE_KINDS[workload.kind]
+    labels = {"app": workload.name}
+    selector = {} if kind == "Job" else {"selector": {"matchLabels": dict(labels)}}
     return {
         "apiVersion": api_version,
         "kind": kind,
         "metadata": {"name": workload.name, "namespace": workload.namespace},
-        "spec": {"template": {"metadata": {"labels": {"app": workload.name}}, "spec": _EXAMPLE_POD_SPEC}},
+        "spec": {**selector, "template": {"metadata": {"labels": labels}, "spec": _EXAMPLE_POD_SPEC}},
     }
 
 

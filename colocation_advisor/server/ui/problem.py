@@ -15,11 +15,11 @@ from msgspec.structs import replace
 from colocation_advisor.report import wording
 from colocation_advisor.report.acceptance import ACCEPT_TITLE, outline_acceptances
 from colocation_advisor.report.blocks import Item, Section
-from colocation_advisor.report.html import fold_problems, render_card, render_problem, render_section
 from colocation_advisor.report.incidents import describe_shortage
-from colocation_advisor.report.markup import element
 from colocation_advisor.report.plan_outline import outline_action_page
 from colocation_advisor.report.problems import outline_problems
+from colocation_advisor.report.render.html import fold_problems, render_card, render_problem, render_section
+from colocation_advisor.report.render.markup import element
 from colocation_advisor.server.ui.charts import render_excerpt
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.incidents import list_occurrences, render_story
@@ -36,10 +36,10 @@ from diagnosis.findings.acceptance import identify_acceptance, index_acceptances
 from diagnosis.incidents.history.occurrences import group_repeats
 from diagnosis.problems.grouping import list_problems
 from diagnosis.problems.published import read_incidents, read_plan, read_plots
-from diagnosis.problems.titles import name_cause
+from diagnosis.problems.titles import describe_part, name_cause
 from diagnosis.team_access.namespaces import disguise, list_team_ids
+from featurestore.records.actions import Action
 from featurestore.records.causes import CAUSES, Cause
-from featurestore.records.finding_parts import Action
 from featurestore.records.findings import Finding, Findings, NodeFinding, NoisyNeighbour, Subject
 from featurestore.records.incidents import Incident, ResourceKind
 from featurestore.records.problems import Problem
@@ -64,7 +64,7 @@ def render_problem_page(context: Context) -> Content:
         repeats = next((group for group in group_repeats(context.incidents) if incident in group), [incident])
         yield from render_details(context, list_occurrences(context, repeats))
     elif action:
-        yield element("h1", "", f"Step {action.rank} of the plan")
+        yield element("h1", "", "A step of the plan")
         yield from _render_fix(context, action)
     else:
         raise NotFoundException("No problem has this ID, or it has expired. The overview lists all problems.")
@@ -121,6 +121,9 @@ def _render_problem(context: Context, finding: Finding, incident: Incident | Non
         proof = Item(f"Proof for {context.shorten(finding.victim)}", finding.receipt.description)
         card = dataclasses.replace(card, remedy=proof)
     yield fold_problems([render_problem(card, partial(locate_step, context, card, ""), title_tag="h1")])
+    if finding.victim not in problem.victims[:1] and finding.harm.has_loss:
+        harm = f"{context.shorten(finding.victim)}: {describe_part(finding)}"
+        yield element("p", "lead", f"The title names the worst victim. The charts show the harm to {harm}.")
     if finding.is_withdrawn:
         claim = f"The finding that {name_cause(finding, context.names)} harmed {context.shorten(finding.victim)}"
         yield element("p", "warning", f"{claim} is no longer supported by the data.")
@@ -194,7 +197,7 @@ def _render_fix(context: Context, action: Action, steps: Sequence[Action] = ()) 
         if step is not action:
             link = context.link(step.title, "problem", name=step.id)
             content.append(element("p", "", "Also for this problem: ", link))
-    lead = element("p", "lead", context.link(f"Step {action.rank}", "problem", name=action.id), f": {action.title}")
+    lead = element("p", "lead", context.link(action.title, "problem", name=action.id))
     section = panel("What to do", lead, content)
     section.set("id", "fix")
     yield section

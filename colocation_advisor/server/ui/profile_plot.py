@@ -6,7 +6,7 @@ from statistics import median
 from typing import Final, NamedTuple
 from xml.etree.ElementTree import Element
 
-from colocation_advisor.report.markup import element
+from colocation_advisor.report.render.markup import element
 from colocation_advisor.server.ui.context import Content, Row
 from colocation_advisor.server.ui.parts import note, panel
 from featurestore.records.interference_classes import (

@@ -8,7 +8,7 @@ from typing import Final
 import pyarrow.compute as pc
 
 from colocation_advisor.report.host_rules import describe_pod_rules
-from colocation_advisor.report.markup import element
+from colocation_advisor.report.render.markup import element
 from colocation_advisor.server.ui.context import Content, Context
 from colocation_advisor.server.ui.listing import (
     MISSING,
@@ -23,7 +23,7 @@ from colocation_advisor.server.ui.listing import (
 from colocation_advisor.server.ui.parts import link_served_cluster, note
 from colocation_advisor.server.webhook.decision_log import STORE_TIMEOUT
 from featurestore.snapshot import iter_rows
-from featurestore.store.control_store import ControlStore
+from featurestore.store.engine.control_store import ControlStore
 from jobs.disks.inputs import inventory_from_snapshot
 from jobs.hpa.stored_intents import load_intents
 from jobs.runtime.status_files import with_latest_regions
@@ -146,7 +146,7 @@ def _list_regions(context: Context) -> TitledTable:
 def _describe_health(drive: Drive) -> Cell:
     if drive.is_offline:
         return Cell("offline", tone="bad")
-    return Cell(drive.health.lower(), tone="good" if drive.health == "GOOD" else "fair")
+    return Cell(drive.health.lower(), tone={"GOOD": "good", "BAD": "bad"}.get(drive.health, "fair"))
 
 
 def _list_drives(context: Context) -> TitledTable:

@@ -15,9 +15,9 @@ from litestar import MediaType, Response, Router, get, post
 from litestar.exceptions import NotFoundException
 from litestar.params import FromPath, RawBody
 
-from colocation_advisor.report.html import read_style_sheet
-from colocation_advisor.report.markup import element, to_html
 from colocation_advisor.report.pair_evidence import list_namespaces, require_namespace
+from colocation_advisor.report.render.html import read_style_sheet
+from colocation_advisor.report.render.markup import element, to_html
 from colocation_advisor.server.auth import NAMESPACE_PAGES, read_session_cookie
 from colocation_advisor.server.selection import NAMESPACE_PARAMETER, RANGE_PARAMETERS, select
 from colocation_advisor.server.ui import (

@@ -7,9 +7,7 @@ from xml.etree.ElementTree import Element
 
 from litestar.exceptions import NotFoundException
 
-from colocation_advisor.report.html import ESTIMATE_HELP, ESTIMATE_TITLE, collapse, render_block, render_costs
 from colocation_advisor.report.incidents import list_own_exits
-from colocation_advisor.report.markup import element
 from colocation_advisor.report.outline import (
     format_costs,
     group_pairs,
@@ -19,7 +17,9 @@ from colocation_advisor.report.outline import (
     sum_waiting,
 )
 from colocation_advisor.report.pair_wording import describe_checks, describe_evidence
-from colocation_advisor.report.plots import render_time_chart
+from colocation_advisor.report.render.html import ESTIMATE_HELP, ESTIMATE_TITLE, collapse, render_block, render_costs
+from colocation_advisor.report.render.markup import element
+from colocation_advisor.report.render.plots import render_time_chart
 from colocation_advisor.server.ui.classifier import render_classifier_scores
 from colocation_advisor.server.ui.context import Content, Context, Row
 from colocation_advisor.server.ui.incidents import list_incidents
@@ -28,6 +28,8 @@ from colocation_advisor.server.ui.listing import (
     SHORT_PAGE,
     Cell,
     TitledTable,
+    count_cell,
+    is_selected,
     node_cell,
     render_details,
     render_listings,
@@ -62,10 +64,11 @@ from featurestore.records.interference_classes import (
     format_pressure,
     format_sensitivity,
     label_class,
+    spell_class,
 )
 from featurestore.records.verdicts import Reason, Verdict
 from pipeline.errors import ColocationError
-from pipeline.formats import capitalize, format_cores, format_lost
+from pipeline.formats import capitalize, format_change, format_cores, format_duration, format_lost
 from pipeline.times import format_time
 
 _VERDICT_ORDER: Final = (Verdict.SUSPECTED, Verdict.UNKNOWN, Verdict.CLEARED)
@@ -97,12 +100,18 @@ def render_workloads(context: Context) -> Content:
         )
 
     selected_class = context.query.get("class")
+    operations = {row["workload"]: row for row in context.rows("operations")}
+    listed: list[tuple[str, Cell, Row]] = []
     for name in sorted(profiles, key=rank):
-        profile = profiles[name]
-        if selected_class and profile["interference_class"] not in expand_class(selected_class):
-            continue
+        if not selected_class or profiles[name]["interference_class"] in expand_class(selected_class):
+            functions = context.subjects.list_functions(name)
+            cell = workload_cell(context, name)._replace(keywords=" ".join(functions))
+            listed.append((name, cell, profiles[name]))
+            below = filter(operations.__contains__, context.subjects.list_operations(name))
+            listed += [("", cell._replace(text=f"↳ {each}", keywords=cell.text), operations[each]) for each in below]
+    for name, cell, profile in listed:  # An operation has no name here, because the delays are its workload's.
         cells = {
-            "Workload": workload_cell(context, name),
+            "Workload": cell,
             "Found as": Cell(" and ".join(role for role, names in roles.items() if name in names) or "-"),
             "Class": Cell(label_class(profile)),
             "#Sensitivity": _figure_cell(profile["sensitivity"], format_sensitivity),
@@ -128,17 +137,21 @@ def render_workloads(context: Context) -> Content:
     yield element("h1", "", "Workloads")
     if has_classes:
         yield from _render_classes(context, list(profiles.values()))
-    yield from render_profile_plot(list(profiles.values()), context.shorten)
+    shown = [profile for name, cell, profile in listed if name and is_selected([cell], context.query)]
+    yield from render_profile_plot(shown, context.shorten)
     yield note(
         "A noisy workload slows its neighbours down by 5 % or more on average. A sensitive workload is slowed down"
-        " that much by its neighbours. The class is unknown until the advisor has seen the workload next to busy"
-        " neighbours several times, or can predict a function's class from its usage."
+        " that much by its neighbours. If a class is unknown, the workload's page says what is missing."
     )
-    yield note(
+    legend = (
         "Delays add up the extra time of all requests. They leave out waiting for callees, and causes within a"
-        " workload. CPU and memory are what a busy pod uses (its 90th percentile),"
-        " or what one run of a function uses."
+        " workload."
     )
+    if any(row[name] is not None for row in profiles.values() for name in ("cpu_cores", "memory_bytes")):
+        legend += (
+            " CPU and memory are what a busy pod uses (its 90th percentile), or what one run of a function uses."
+        )
+    yield note(legend)
     if profiles and not has_classes:
         yield from link_served_cluster(context, "No workload here has a class yet. See also the cluster ")
     empty = "No workload has this class." if profiles else "Profiles appear after the first training."
@@ -148,11 +161,11 @@ def render_workloads(context: Context) -> Content:
 def _render_classes(context: Context, profiles: Sequence[Row]) -> Content:
     """Show the size of each class, links that filter by class, and the accuracy of the predictions."""
     counts = count_classes(profiles)
-    yield tiles({capitalize(name): count for name, count in counts.items()})
+    yield tiles({capitalize(spell_class(name)): count for name, count in counts.items()})
     state = {name: context.query.get(name) for name in ("search", "table", "sort")}
     links: list[Element | str] = ["Show: "]
     selected = context.query.get("class")
-    for name in counts:
+    for name in (each for each in CLASS_ORDER if not counts.keys().isdisjoint(expand_class(each))):
         if name == selected:
             links += [element("strong", "", " or ".join(sorted(expand_class(name), reverse=True))), ", "]
         else:
@@ -181,6 +194,8 @@ def render_workload(context: Context) -> Content:
             f" not been collected yet. {advice}"
         )
     yield element("h1", "", context.shorten(name))
+    if (function := context.subjects.to_function(name)) not in (name, context.shorten(name)):
+        yield note(f"Its runs are recorded as the function {function}.")
     as_victim, answer = _explain_range(context, name)
     suffered = [pair for pair in as_victim.findings.findings if pair.victim == name]
     history = render_history(context, name, [pair.aggressor for pair in suffered])
@@ -203,7 +218,7 @@ def render_workload(context: Context) -> Content:
         yield note("It also harmed other workloads.")
         yield render_problems(context, to_others)
     yield from render_risks(context, [risk for risk in context.findings.risks if risk.workload == name])
-    yield element("div", "columns", *render_workload_usage(context, name))
+    yield element("div", "columns", *render_workload_usage(context, name, explain_absence=False))
     if not as_victim.explained:
         yield history
     yield from _render_profile(context, name, suffered, caused)
@@ -212,6 +227,8 @@ def render_workload(context: Context) -> Content:
     incidents = [each for each in context.incidents if each.involves(name)]
     yield from render_details(
         context,
+        _list_functions(context, name),
+        _list_function_pairs(context, name),
         list_findings(context, "Who harms it", [*suffered, *other_causes]),
         list_findings(context, "Whom it harms", caused),
         list_incidents(context, "The incidents of this workload", incidents),
@@ -227,7 +244,7 @@ def _explain_range(context: Context, name: str) -> tuple[Context, list[Element]]
         may_ask = context.selection.time_range and not context.selection.is_restricted
         return context, [note("To see why it was slow in this range, clear the namespace above.")] if may_ask else []
     if context.selection.time_range is None:
-        return context, [note("To see why it was slow at some time, choose a range above, or drag across a chart.")]
+        return context, [note("To see why it was slow at some time, choose a range above.")]
     try:
         context = context.explain_workload(name)
     except ColocationError:
@@ -236,7 +253,8 @@ def _explain_range(context: Context, name: str) -> tuple[Context, list[Element]]
     assert breakdown is not None
     names = shorten_names(context.findings) | dict(context.names)
     details = list(map(render_block, outline_breakdown(breakdown, names).blocks))
-    if breakdown.chart and breakdown.steps:  # Otherwise the page's chart of the latency shows the same.
+    if breakdown.chart and breakdown.steps and len(breakdown.chart.layers) > 1:
+        # Otherwise the page's chart of the latency shows the same.
         details.insert(1, render_time_chart(breakdown, names, "plot"))
     return context, [element("section", "panel", element("p", "lead", breakdown.summary), *details, id="why")]
 
@@ -250,9 +268,11 @@ def render_pair(context: Context) -> Content:
     has_no_estimate = bool(pairs) and all(pair.slowdown is None for pair in pairs)
     explanations: Sequence[Row] = ()
     if not (context.selection.is_restricted or has_no_estimate):
-        explanations = context.backend.explain(
-            context.backend.get_snapshot(), victim, aggressor, context.cluster, None
-        )
+        # An operation has an estimate of its own.
+        first, second = (context.query[role] for role in ("victim", "aggressor"))
+        first = first if first in context.subjects.operations else victim
+        second = second if second in context.subjects.operations else aggressor
+        explanations = context.backend.explain(context.backend.get_snapshot(), first, second, context.cluster, None)
     elif not {victim, aggressor} <= context.names.keys():
         raise NotFoundException("There is no such pair in this namespace. A workload's page lists its neighbours.")
     yield element("h1", "", "Effect of ", context.link_workload(aggressor), " on ", context.link_workload(victim))
@@ -299,7 +319,8 @@ def _render_profile(
         if checked := describe_workload(profile):
             yield note(f"{capitalize(checked)}.")
         estimate = element("div", "", note(f"{capitalize(describe_profile(profile))}."), note(ESTIMATE_HELP))
-        yield collapse("Is it noisy or sensitive?", estimate)
+        label = label_class({**profile, "interference_class": spell_class(profile["interference_class"])})
+        yield collapse(f"Class: {label}", estimate)
         figures["Main resource"] = profile["dominant"] or "-"
         cpu_label = "CPU of an activation" if profile["signal"] == "activations" else "CPU, 90th percentile"
         figures[cpu_label] = _cores_cell(profile["cpu_cores"]).text
@@ -309,6 +330,46 @@ def _render_profile(
         figures["Network usage"] = profile["network"] or "-"
         figures["Disk usage"] = profile["disk"] or "-"
     yield tiles({label: value for label, value in figures.items() if value != "-"})
+
+
+def _list_functions(context: Context, workload: str) -> TitledTable:
+    names = context.subjects.list_operations(workload)
+    medians = {row["function"]: row["p50_ms"] for row in context.rows("functions", node_type="")} if names else {}
+    rows = [
+        [
+            Cell(row["workload"]),
+            Cell(label_class(row)),
+            _figure_cell(row["sensitivity"], format_sensitivity),
+            _figure_cell(row["pressure"], format_pressure),
+            count_cell(round(row["requests"] or 0)),
+            _figure_cell(medians.get(row["workload"]), lambda ms: format_duration(ms / 1000)),
+        ]
+        for row in context.rows("operations")
+        if row["workload"] in names
+    ]
+    headers = ("Function", "Class", "#Sensitivity", "#Pressure", "#Runs", "#Median")
+    return TitledTable("Functions", headers, rows, page_size=SHORT_PAGE)
+
+
+def _list_function_pairs(context: Context, workload: str) -> TitledTable:
+    names = set(context.subjects.list_operations(workload))
+    rows = []
+    for pair in context.rows("operation_pairs", verdict=Verdict.FOUND, node_type="") if names else ():
+        sides = {role: pair[role] for role in ("victim", "aggressor")}
+        if not names.isdisjoint(sides.values()):
+            link = {role: _name_in_link(context, name, workload) for role, name in sides.items()}
+            slowdown = Cell(format_change(pair["slowdown"]), pair["slowdown"], link=("pair", link))
+            rows.append([*(Cell(context.shorten(name)) for name in sides.values()), slowdown])
+    headers = ("Victim", "Culprit", "#Slowdown")
+    return TitledTable("Slowdowns of and by its functions", headers, rows, page_size=SHORT_PAGE)
+
+
+def _name_in_link(context: Context, name: str, workload: str) -> str:
+    """Replace an ambiguous function by one of its workloads, which is `workload` if possible."""
+    if len(context.subjects.list_matches(name, context.names)) <= 1:
+        return name
+    owners = context.subjects.list_owners(name)
+    return workload if workload in owners else owners[0]
 
 
 def _list_other_neighbours(context: Context, victim: str) -> TitledTable:

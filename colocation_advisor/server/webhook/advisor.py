@@ -6,6 +6,8 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any, Final
 
+from colocation_advisor.by_name.query import NameQuery, recommend_by_name
+from colocation_advisor.by_name.reply import NamedRecommendation
 from colocation_advisor.report.recommendation import is_always_patched
 from colocation_advisor.server.schemas import RecommendationRequest
 from colocation_advisor.server.state.snapshot_loader import StateLoader
@@ -129,6 +131,24 @@ class Advisor:
             members.append(replace(member, is_hook=workload.is_hook, doubts=release.list_doubts(workload)))
         return self._check_release(Release(members, release.objects))
 
+    def recommend_by_name(self, query: NameQuery, cluster: str | None) -> NamedRecommendation:
+        """Answer ``GET /v1/recommendations/{name}``. A team gets only the served cluster, which has its RoleBinding.
+
+        Raises:
+            BadInput: As `colocation_advisor.by_name.query.recommend_by_name` does, or if the cluster is unknown.
+            PermissionError: If a team names another cluster.
+        """
+        if query.is_restricted:
+            if cluster not in (None, self._served.name):
+                raise PermissionError("a RoleBinding grants access only to the cluster that has it")
+            cluster = self._served.name
+        else:
+            cluster = self.select_cluster(cluster)
+        current = self.state.current
+        view = current.view if cluster == current.view.cluster else self.state.view_of(cluster)
+        intents = self.intents() if cluster == self.state.cluster else ConsumerIndex()
+        return recommend_by_name(query, current.snapshot, view, self.policy, intents, self.trials(), self._now())
+
     def _evaluate_member(
         self, pod: dict[str, Any], mode: Mode | None, view: View, volumes: PodVolumes | None
     ) -> Member:
@@ -142,7 +162,7 @@ class Advisor:
         decision = str(uuid.uuid4())
         evaluation = evaluate(request, view, self.policy, decision=decision, at=self._now(), runner=self._api_runner)
         is_patched = view.cluster == self.state.cluster and is_always_patched(request, self.policy, self.trials())
-        target = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": request.pod.name}}
+        target = {"apiVersion": pod.get("apiVersion", "v1"), "kind": "Pod", "metadata": {"name": request.pod.name}}
         return Member(evaluation, target, {}, is_patched=is_patched)
 
     def _check_release(self, release: Release) -> list[Recommendation]:

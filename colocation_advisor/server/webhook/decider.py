@@ -16,13 +16,14 @@ import msgspec
 
 from colocation_advisor.server.state.assumed_pods import AssumedPods
 from colocation_advisor.server.state.fair_buffer import FairBuffer
+from colocation_advisor.server.state.refusals import RefusalTracker, Submission, digest_pod, name_origin
 from colocation_advisor.server.webhook.admission_review import AdmissionRequest, encode_patch
 from colocation_advisor.server.webhook.advisor import Advisor
 from colocation_advisor.server.webhook.burst_spreading import BurstSpreader
 from colocation_advisor.server.webhook.handler import AdmissionResult
 from colocation_advisor.server.webhook.trial_plan import TrialPlan, plan_trial
 from featurestore.records.trials import Enrolment
-from featurestore.store.decisions import Decision
+from featurestore.store.tables.decisions import Decision
 from rules.affinity.json_patch import Operation, apply_patch, json_patch
 from rules.affinity.merge import still_has_applied_terms
 from rules.framework.advice import RuleReason
@@ -47,8 +48,9 @@ _decode_pod = msgspec.json.Decoder(dict[str, Any]).decode
 class Decider:
     """Decides how to patch each new pod. Not thread-safe."""
 
-    def __init__(self, advisor: Advisor, assumed_pods: AssumedPods) -> None:
+    def __init__(self, advisor: Advisor, assumed_pods: AssumedPods, refusals: RefusalTracker | None = None) -> None:
         self._advisor = advisor
+        self._refusals = refusals or RefusalTracker(advisor.policy)
         self._spreader = BurstSpreader(assumed_pods)
         self._recent: FairBuffer[tuple[datetime, Enrolment]] = FairBuffer(_MAX_RECENT_BYTES)
 
@@ -68,6 +70,13 @@ class Decider:
         earlier_id = request.pod.annotations.get(advisor.policy.key("decision"), "")
         self._recent.pop_oldest(lambda recent: at - recent[0] > _MAX_REINVOCATION_DELAY)
         is_marked, is_own_result = self._check_mark(pod, request.pod.annotations, review, at)
+        submission = self._describe_submission(pod, request, review)
+        probe = None if is_marked or dry_run else self._refusals.start_probe(submission, pod)
+        if self._refusals.is_paused(review.namespace):
+            request = replace(request, withheld="refused")
+            probe = None
+        elif probe or (is_marked and self._refusals.annotation in request.pod.annotations):
+            request = replace(request, withheld="probe")
 
         plan = plan_trial(advisor.trials(), advisor.policy, request, review, at)
         evaluation, enrolment = self._evaluate(
@@ -85,13 +94,18 @@ class Decider:
         if keeps_terms:
             recommendation = replace(recommendation, affinity=request.pod.affinity, patch=(), outcome="unchanged")
 
-        if recommendation.outcome == "patched" and not dry_run:
+        is_changed = recommendation.outcome in ("patched", "held_out")
+        if is_changed and not dry_run:
             self._spreader.assume(evaluation, at, replaces=earlier_id if is_reinvocation else "")
+            if not is_reinvocation and evaluation.has_optional_terms:
+                self._refusals.record_attempt(submission, pod)
 
         patch = list(recommendation.patch)
         # A pod that got no terms because a rule was late must not get them in a reinvocation either.
         was_late = evaluation.skipped_rules and evaluation.mode != "observe" and not keeps_terms
-        if recommendation.outcome == "patched" or was_late:
+        if probe or (is_changed and not is_marked and self._refusals.annotation in request.pod.annotations):
+            patch += _annotate(apply_patch(pod, patch), self._refusals.annotation, probe or "")
+        if is_changed or was_late or probe:
             patch += self._add_mark(apply_patch(pod, patch), review, at)
         if enrolment is not None:
             self._recent.put(review.namespace, review.uid, (at, enrolment), _RECENT_ENROLMENT_BYTES)
@@ -112,6 +126,12 @@ class Decider:
         reason = recommendation.cause or "none"
         return AdmissionResult(decision, reason, encode_patch(patch), evaluation.list_warnings(), is_reinvocation)
 
+    def _describe_submission(self, pod: dict[str, Any], request: Request, review: AdmissionRequest) -> Submission:
+        policy = self._advisor.policy
+        function_label = request.advisor_labels(policy)[policy.key("function")]
+        origin = name_origin(request.pod.owner_name, function_label, request.pod.name)
+        return Submission(review.namespace, origin, digest_pod(pod, origin, request.pod.name))
+
     def _compute_mark(self, pod: dict[str, Any], review: AdmissionRequest, epoch_s: int) -> tuple[str, str, str]:
         """Return the parts of a pod's mark. The order of fields and any existing mark are ignored."""
         key = self._advisor.policy.key
@@ -124,9 +144,7 @@ class Decider:
     def _add_mark(self, pod: dict[str, Any], review: AdmissionRequest, at: datetime) -> list[Operation]:
         """Return the operations that mark a patched pod."""
         mark = ":".join(self._compute_mark(pod, review, int(at.timestamp())))
-        metadata = pod.get("metadata") or {}
-        annotations = {**(metadata.get("annotations") or {}), self._advisor.policy.key(MARK_ANNOTATION): mark}
-        return json_patch(pod, {**pod, "metadata": {**metadata, "annotations": annotations}})
+        return _annotate(pod, self._advisor.policy.key(MARK_ANNOTATION), mark)
 
     def _check_mark(
         self, pod: dict[str, Any], annotations: Mapping[str, str], review: AdmissionRequest, at: datetime
@@ -154,6 +172,12 @@ class Decider:
         if role.arm == "held-out":
             return change_trial_role(evaluation, request.with_trial(role)), enrolment
         return evaluation, enrolment
+
+
+def _annotate(pod: dict[str, Any], key: str, value: str) -> list[Operation]:
+    metadata = pod.get("metadata") or {}
+    annotations = {**(metadata.get("annotations") or {}), key: value}
+    return json_patch(pod, {**pod, "metadata": {**metadata, "annotations": annotations}})
 
 
 def _encode_document(recommendation: Recommendation) -> msgspec.Raw:

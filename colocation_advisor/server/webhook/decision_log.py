@@ -16,8 +16,8 @@ import structlog
 
 from colocation_advisor.server.state.fair_buffer import FairBuffer
 from colocation_advisor.server.webhook.handler import AdmissionResult
-from featurestore.store.database import Store
-from featurestore.store.decision_spool import Spool, get_decision, list_decisions
+from featurestore.store.engine.database import Store
+from featurestore.store.writes.decision_spool import Spool, get_decision, list_decisions
 from jobs.config import StoreSettings
 from jobs.runtime.periodic import PeriodicTask
 from pipeline.errors import ColocationError

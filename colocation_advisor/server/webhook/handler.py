@@ -19,7 +19,7 @@ from colocation_advisor.server.webhook.admission_review import (
     encode_allowed,
     extract_uid,
 )
-from featurestore.store.decisions import Decision
+from featurestore.store.tables.decisions import Decision
 from jobs.runtime.http_errors import Receive, Scope, Send, problem_response
 from jobs.runtime.http_limits import MAX_REVIEW_BYTES, BodyTooLarge, read_body
 from jobs.runtime.request_counters import ServerCounters

@@ -8,6 +8,7 @@
 {{- define "advisor.defaultSettings" -}}
 store:
   path: /var/lib/colocate/colocation.duckdb
+  max_size: 80%  # The rest of the volume is for the slices, the snapshot and temporary files.
 advice:
   mode: {{ .Values.mode }}
 schedule:
@@ -48,9 +49,14 @@ clusters:
       advisor_rules: true
       {{- end }}
     {{- end }}
-    {{- if .Values.traces.existingClaim }}
+    {{- if or .Values.traces.receive .Values.traces.existingClaim }}
     traces:
+      {{- if .Values.traces.receive }}
+      token_file: /etc/colocate/tokens/traces
+      {{- end }}
+      {{- if .Values.traces.existingClaim }}
       directory: /var/lib/traces
+      {{- end }}
     {{- end }}
     {{- if .Values.openwhisk.url }}
     openwhisk:

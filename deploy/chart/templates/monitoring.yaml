@@ -24,18 +24,19 @@ spec:
 {{- if .Values.dashboards.enabled }}
 {{- $anyJobInJson := replace `"` `\"` $anyJob }}
 {{- $jobInJson := replace `"` `\"` $job }}
+{{- /* kubectl apply copies an object into an annotation of at most 256 KiB, which all dashboards together can exceed. */}}
+{{- range $path, $_ := .Files.Glob "files/dashboards/*.json" }}
 ---
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  {{- include "advisor.clusterMetadata" (list $ (print $name "-dashboards")) | nindent 2 }}
-    {{- with .Values.dashboards.labels }}
+  {{- include "advisor.clusterMetadata" (list $ (print $name "-dashboard-" (base $path | trimSuffix ".json"))) | nindent 2 }}
+    {{- with $.Values.dashboards.labels }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
-  namespace: {{ .Values.dashboards.namespace | default .Release.Namespace | quote }}
+  namespace: {{ $.Values.dashboards.namespace | default $.Release.Namespace | quote }}
 data:
-  {{- range $path, $_ := .Files.Glob "files/dashboards/*.json" }}
   colocation-{{ base $path }}: {{ $.Files.Get $path | replace $local $url | replace $anyJobInJson $jobInJson | quote }}
-  {{- end }}
+{{- end }}
 {{- end }}
 {{- end }}

@@ -20,6 +20,9 @@ spec:
   ingress:
     - ports:
         - {port: {{ eq $component "webhook" | ternary $.Values.webhook.port 8443 }}, protocol: TCP}
+        {{- if and $.Values.traces.receive (eq $component "writer") }}
+        - {port: 4318, protocol: TCP}
+        {{- end }}
       {{- with $.Values.allowedClients }}
       from:
         - podSelector:

@@ -11,5 +11,8 @@ spec:
     {{- include "advisor.selectorLabels" (list $ $component) | nindent 4 }}
   ports:
     - {name: https, port: 443, targetPort: https}
+    {{- if and $.Values.traces.receive (eq $component "writer") }}
+    - {name: otlp-http, port: 4318, targetPort: 4318, appProtocol: https}
+    {{- end }}
 {{- end }}
 {{- end }}

@@ -15,10 +15,12 @@ from msgspec import structs
 from diagnosis.incidents.culprits import node_evidence
 from diagnosis.incidents.culprits.accounting import UsageGrowth, UsageLedger
 from diagnosis.incidents.culprits.consumers import describe_consumers
+from diagnosis.incidents.culprits.starts import name_starts
 from diagnosis.incidents.culprits.steady_usage import find_rereading_limit, find_steady_culprit
 from diagnosis.incidents.culprits.weighted_growth import sum_weights, weigh_growth
 from diagnosis.incidents.lifecycle.exits import SKEW_S, find_running
 from diagnosis.incidents.lifecycle.rollouts import measure_overlap
+from diagnosis.incidents.shortages.detection import FULL_CPU
 from diagnosis.incidents.steps import divide, highest, list_true, mean, quantile, sum_rows, to_optional
 from diagnosis.incidents.victims import (
     SLOW,
@@ -121,7 +123,23 @@ class ShortageEvidence:
         are_swings = all(each.before and (each.after or 0.0) < _SWING * each.before for each in large)
         if are_swings and large[0].share < MAJORITY and not self.episode.resource.is_amount:
             return []
-        return [each for each in large if each.workload not in self.hurt]
+        return [each for each in large if each.workload not in self.hurt and not self.is_part_of_load(each)]
+
+    def is_part_of_load(self, consumer: IncidentConsumer) -> bool:
+        """Return whether nothing singles a workload out from the load on the node's CPUs.
+
+        That holds if they would have been short without its growth, or if it is small and the others grew with it.
+        """
+        episode = self.episode
+        if episode.resource.name is not SharedResource.CPU:
+            return False
+        of_pods = np.nansum(episode.usage[:, episode.acute], axis=0)
+        total = mean(np.fmax(episode.resource.total(episode.timeline)[episode.acute], of_pods))
+        full = FULL_CPU * highest(episode.resource.capacity(episode.timeline)[episode.steps])
+        usage = consumer.after or 0.0
+        is_full_without = total - (usage - (consumer.before or 0.0)) >= full
+        rose_with_others = consumer.share < 1 - _CULPRIT_SHARE
+        return bool(is_full_without or (rose_with_others and usage < _CULPRIT_SHARE * total))
 
     @cached_property
     def doubt(self) -> str:
@@ -170,7 +188,7 @@ def _blame_own_replicas(evidence: ShortageEvidence) -> Blame | None:
     has_arrivals = episode.reference is None and flag_new_pods(episode)[rows].any()
     if not serves_requests or not (has_arrivals or any(harm.is_linked for harm in own)):
         return None
-    return Blame(Cause.NEIGHBOUR, f"{consumer.pods} replicas of {consumer.workload} filled the node.", [consumer])
+    return _blame_culprits(episode, f"{consumer.pods} replicas of {consumer.workload} filled the node.", [consumer])
 
 
 def _blame_own_usage(evidence: ShortageEvidence) -> Blame | None:
@@ -318,12 +336,12 @@ def _blame_steady_usage(evidence: ShortageEvidence) -> Blame | None:
 
 
 def _blame_culprits(episode: Episode, reason: str, culprits: Sequence[IncidentConsumer]) -> Blame:
-    """Record which culprits reread their files. If all did, that is the origin."""
+    """Record which culprits reread their files. If all did, or all were starting, that is the origin."""
     culprits = [
         structs.replace(each, rereading_limit=find_rereading_limit(episode, each.workload)) for each in culprits
     ]
-    is_rereading = all(each.rereading_limit for each in culprits)
-    return Blame(Cause.NEIGHBOUR, reason, culprits, origin=REREADING if is_rereading else "")
+    origins = {REREADING if each.rereading_limit else name_starts(episode, each.workload) for each in culprits}
+    return Blame(Cause.NEIGHBOUR, reason, culprits, origin=origins.pop() if len(origins) == 1 else "")
 
 
 def _blame_steady_crowd(evidence: ShortageEvidence) -> Blame | None:
@@ -345,7 +363,9 @@ def _blame_crowding(evidence: ShortageEvidence) -> Blame | None:
     if not evidence.victims and len(crowd) < _MIN_CROWD:
         return None
     reason = "Many workloads grew, and none accounts for most of the growth."
-    if crowd and crowd[0].share > MAJORITY:
+    if crowd and crowd[0].share >= _CULPRIT_SHARE and evidence.is_part_of_load(crowd[0]):
+        reason = "Many workloads fill the node, and the one that grew most is only a small part of its load."
+    elif crowd and crowd[0].share > MAJORITY:
         reason = f"Several workloads grew together, and the largest has {format_share(crowd[0].share)} of the growth."
     return Blame(Cause.OVERCOMMITTED_NODE, reason, crowd=crowd[:_MAX_CROWD])
 

@@ -9,7 +9,7 @@ import numpy as np
 from diagnosis.incidents.lifecycle.exits import SKEW_S, Casualty, find_running
 from diagnosis.incidents.steps import divide, highest, quantile, trailing_max
 from featurestore.array_types import Floats, Mask
-from pipeline.counted_resources import FULL_SHARE, CountedResource
+from pipeline.monitoring.counted_resources import FULL_SHARE, CountedResource
 from pipeline.node_timeline import SATURATED_DISK_QUEUE, SATURATED_DISK_SHARE, NodeSeries, NodeTimeline, PodSeries
 
 FULL_CPU: Final = 0.85

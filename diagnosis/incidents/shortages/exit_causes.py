@@ -21,8 +21,8 @@ from diagnosis.incidents.shortages.memory import FULL, NEARLY_FULL, MemoryEviden
 from diagnosis.incidents.steps import highest
 from featurestore.records.causes import Cause
 from featurestore.records.incidents import SharedResource
-from pipeline.counted_resources import COUNTED_RESOURCES
 from pipeline.formats import format_bytes
+from pipeline.monitoring.counted_resources import COUNTED_RESOURCES
 from pipeline.node_timeline import SIGKILL_CODE, NodeSeries, NodeTimeline, PodSeries
 from pipeline.objects.workloads import is_batch
 

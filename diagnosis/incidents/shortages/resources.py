@@ -13,7 +13,7 @@ from diagnosis.incidents.lifecycle.exits import Casualty
 from diagnosis.incidents.shortages import detection, memory
 from featurestore.array_types import Floats
 from featurestore.records.incidents import SharedResource
-from pipeline.counted_resources import COUNTED_RESOURCES, CountedResource
+from pipeline.monitoring.counted_resources import COUNTED_RESOURCES, CountedResource
 from pipeline.node_timeline import NodeKey, NodeSeries, NodeTimeline, PodKey, PodSeries, TimelinePod
 
 _Measure = Callable[[NodeTimeline], Floats]

@@ -11,6 +11,7 @@ import pyarrow.compute as pc
 from featurestore.array_types import OPEN_END, Floats, Ids, Ints, Mask
 from featurestore.arrow_conversion import factorize, to_codes, to_floats, to_ints, to_mask, to_micros, unique_strings
 from featurestore.features.activations import close_open_ends, find_cold_starts, measure_duration_ms
+from featurestore.features.exposure import measure_total_exposure
 from featurestore.numeric.grouping import join_as_of
 from interference.functions.attribution.matching import find_most_frequent, list_nodes, read_node_draws
 from interference.functions.features.other_pods import OtherPods
@@ -19,6 +20,8 @@ from pipeline.workload_names import REGION_PREFIX
 
 #: Activations that last longer than a day are not used for training.
 _MAX_DURATION_US = 86_400_000_000
+#: A runtime starts within about a second. The rest of a longer initialisation is the function's own work.
+_MAX_STARTUP_MS = 1_000
 #: Limits (megabytes or millicores) are capped below this value, so that they fit into one version key.
 _LIMIT_RANGE = 1 << 20
 
@@ -44,6 +47,8 @@ class Activations:
         version: Index into `versions`.
         is_training_row: Whether the model may learn from the activation: it succeeded, it has a node, and its
             duration is known and at most a day. Other activations count only as co-runners.
+        ready: When a cold start's runtime had started, and otherwise `start`. None if no runtime had to start.
+        startups: Set by `without_startups`: the mean number of runtimes that were starting on its node meanwhile.
         is_stalled: Set by `stalls.trim_stalls` if any activation stalled.
         throttled: CPU throttling, NaN if unknown. None if there are no samples at all.
         pressure: Memory pressure, in the same form as `throttled`.
@@ -68,6 +73,8 @@ class Activations:
     cold: Mask
     version: Ints
     is_training_row: Mask
+    ready: Ints | None = None
+    startups: Floats | None = None
     is_stalled: Mask | None = None
     throttled: Floats | None = None
     pressure: Floats | None = None
@@ -99,6 +106,22 @@ class Activations:
     def training_rows_of(self, function: int) -> Ints:
         """Return the positions of the activations that make up a function's design matrix."""
         return np.flatnonzero(self.is_training_row & (self.function == function))
+
+    def without_startups(self) -> Activations:
+        """Let each cold start begin when its runtime is ready.
+
+        Starting a runtime is the same work for every function. As a part of the run, it would hide what a short
+        function does, and suffers, if that nearly always starts cold.
+        """
+        if self.ready is None:
+            return self
+        ready = np.clip(self.ready, self.start, self.end)
+        cold = np.flatnonzero(ready > self.start)
+        node = np.append(self.node, self.node[cold])
+        is_startup = np.arange(len(node)) >= len(self)
+        since, until = np.append(ready, self.start[cold]), np.append(self.end, ready[cold])
+        startups = measure_total_exposure(node, since, until, is_startup, ~is_startup & (until > since))
+        return replace(self, start=ready, ready=None, startups=startups[: len(self)])
 
     def take(self, rows: npt.NDArray[np.integer]) -> Activations:
         """Return the activations at the given positions. The name lists, and the indices into them, stay valid."""
@@ -169,6 +192,9 @@ def build_activations(
         cold=find_cold_starts(activations),
         version=version,
         is_training_row=is_training_row,
+        ready=start + (1000 * np.minimum(init_ms, _MAX_STARTUP_MS)).astype(np.int64)
+        if init_ms.max(initial=0) >= 1
+        else None,
         node_draws=node_draws,
         node_type_draws=type_draws,
     )

@@ -17,6 +17,7 @@ from interference.functions.features.activation_arrays import Activations
 from interference.functions.features.concurrency import ClusterActivity
 from interference.functions.features.lineage import Lineage
 from interference.functions.features.saturation import measure_saturation
+from interference.functions.regression.row_sampling import sample_rows
 from interference.functions.types import ClusterConcurrency, EstimatorOptions, VictimDesign
 
 #: A function counts as working for at least this share of its duration, which bounds its effective overlaps.
@@ -41,6 +42,7 @@ def compute_exposure(activations: Activations) -> Exposure:
             share = capacity.shares(activations.function, node_type)
             saturation += measure_saturation(node, activations.start, activations.end, share) / len(draws)
         saturation *= min(capacity.response, 1.0)
+    activations = activations.without_startups()
     if len(draws) == 1 and activations.other_pods is None:
         exposure = _sweep(activations, activations.node)
         return exposure if saturation is None else replace(exposure, saturation=saturation[exposure.rows])
@@ -64,7 +66,7 @@ def compute_exposure(activations: Activations) -> Exposure:
 def compute_work_exposure(activations: Activations, lineage: Lineage) -> Exposure:
     """Like `compute_exposure`, but count only the overlaps between work periods of different requests."""
     n = len(activations)
-    periods = lineage.split(activations)
+    periods = lineage.split(activations).without_startups()
     shape = (len(periods), len(activations.functions))
     shift = lineage.shift[lineage.owner]
     separated = replace(periods, start=periods.start + shift, end=periods.end + shift, other_pods=None, capacity=None)
@@ -146,28 +148,35 @@ def add_pressure_covariates(activations: Activations, usage: pa.Table, step: int
 def iter_designs(
     activations: Activations, exposure: Exposure, options: EstimatorOptions, victims: Sequence[int] | None = None
 ) -> Iterator[VictimDesign]:
-    """Yield the design matrix of each victim.
+    """Yield the design matrix of each victim. Only the rows with a duration get their cluster-wide concurrency.
 
     Args:
         activations: The activations. Only those with `is_training_row` set become rows.
         exposure: The result of `compute_exposure`.
-        options: They decide which co-runners get a cluster-wide concurrency column.
+        options: They decide which rows are sampled, and which co-runners get a cluster-wide concurrency column.
         victims: Function codes. Defaults to all, in ascending order.
     """
+    activations = activations.without_startups()
     activity = _measure_activity(activations, activations.start, activations.end)
     pod_usage = {} if activations.other_pods is None else activations.other_pods.in_cluster
     for design, rows in _iter_local_designs(activations, exposure, victims):
-        start = activations.start[rows]
-        end = activations.end[rows]
+        if options.samples_rows:
+            design = sample_rows(design)
+        used = np.flatnonzero(np.isfinite(design.execution))
+        start = activations.start[rows[used]]
+        end = activations.end[rows[used]]
         overlaps = np.bincount(design.indices, design.values)
         n_nodes = np.count_nonzero(np.bincount(design.node))
         has_placebo = (overlaps >= options.column_overlaps) & (n_nodes * overlaps >= options.placebo_overlaps)
         columns = np.flatnonzero(has_placebo & (overlaps > 0))
-        concurrency = _add_own_stalls(activity.measure(start, end, columns), activations, rows)
+        concurrency = _add_own_stalls(activity.measure(start, end, columns), activations, rows[used])
         for index, code in enumerate(columns.tolist()):
             if code in pod_usage:
                 concurrency.per_function[:, index] = pod_usage[code].mean(start, end)
-        yield replace(design, concurrency=concurrency)
+        total = np.zeros(len(rows))
+        per_function = np.zeros((len(rows), len(columns)), np.float32)
+        total[used], per_function[used] = concurrency.total, concurrency.per_function
+        yield replace(design, concurrency=ClusterConcurrency(total, columns, per_function))
 
 
 def iter_work_designs(
@@ -184,7 +193,8 @@ def iter_work_designs(
     """
     waited = activations.end - activations.start - lineage.work_time()
     working = replace(activations, execution=np.maximum(activations.execution - waited / 1e6, 0.0))
-    start = activations.start + lineage.shift
+    working = working.without_startups()
+    start = working.start + lineage.shift
     end = activations.end + lineage.shift
     within_request = _measure_activity(activations, start, end)
     work_share = _measure_work_shares(activations, lineage)
@@ -235,6 +245,7 @@ def build_design(victim: int, activations: Activations, exposure: Exposure, rows
         end_counts=exposure.end_counts[entries],
         throttled=None if activations.throttled is None else activations.throttled[selected],
         pressure=None if activations.pressure is None else activations.pressure[selected],
+        startups=None if activations.startups is None else activations.startups[selected],
         version=_recode_versions(activations.version[selected]),
         saturation=None if exposure.saturation is None else exposure.saturation[rows],
         node_draws=None if activations.node_draws is None else activations.node_draws[selected],

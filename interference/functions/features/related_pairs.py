@@ -11,8 +11,8 @@ a shift by the usual time between activations preserves timers that merely fire 
 
 import numpy as np
 
-from featurestore.array_types import Floats, Ids, Ints
-from featurestore.numeric.grouping import expand_ranges, group_by_code
+from featurestore.array_types import Ids, Ints
+from featurestore.numeric.grouping import SortedCodes, group_by_code
 from interference.functions.types import RelatedPairs
 
 #: A start counts as simultaneous with another if it is this close, in microseconds.
@@ -46,16 +46,19 @@ def find_related_by_timing(function: Ids, start: Ints, end: Ints, request: Ids) 
     concurrency = float((end - start).sum()) / max(int(np.ptp(start)), 1) if len(start) else 0.0
     budget = _STARTS_PER_ACTIVATION * max(len(start), 100_000) / max(concurrency * len(counts), 1.0)
     sample_size = int(np.clip(budget, _MIN_SAMPLE, _MAX_SAMPLE))
+    by_function = SortedCodes(function)
+    by_request = SortedCodes(request)
 
-    def count_starts(rows: Ids, since: Ints, until: Ints) -> Floats:
+    def count_starts(rows: Ids, since: Ints, until: Ints) -> Ints:
         first, stop = np.searchsorted(start, [since, until])
-        started = expand_ranges(first, stop - first)
-        is_stranger = request[started] != np.repeat(request[rows], stop - first)
-        return np.bincount(function[started[is_stranger]], minlength=len(counts)).astype(np.float64)
+        relatives = by_request.find(request[rows], first, stop)
+        return by_function.count(first, stop) - np.bincount(function[relatives], minlength=len(counts))
 
     for code in np.flatnonzero(counts > 1).tolist():
         rows = order[offsets[code] : offsets[code + 1]]
         period = int(np.median(np.diff(start[rows])))
+        # Nothing starts after the end of the data, so a shift to there would understate chance.
+        rows = rows[2 * end[rows] - start[rows] <= start[-1]]
         rows = rows[np.linspace(0, len(rows) - 1, min(len(rows), sample_size)).astype(np.int64)]
         min_excess = _MIN_SHARE * np.minimum(counts, counts[code]) * len(rows) / counts[code]
         inside = (start[rows], end[rows])
@@ -66,7 +69,7 @@ def find_related_by_timing(function: Ids, start: Ints, end: Ints, request: Ids) 
             observed = count_starts(rows, since, until)
             chance = np.zeros(len(counts))
             if window is inside:
-                observed[code] = 0.0  # A function is related to itself only by a fan-out.
+                observed[code] = 0  # A function is related to itself only by a fan-out.
             for shift in (length, -length, np.maximum(length, period)):
                 chance = np.maximum(chance, count_starts(rows, since + shift, until + shift))
                 limit = np.maximum((_MIN_RATIO - 1.0) * chance, _MIN_SD * np.sqrt(1.5 * chance + 2.0))

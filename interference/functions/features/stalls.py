@@ -29,7 +29,7 @@ import numpy as np
 
 from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import factorize_rows
-from featurestore.features.exposure import sweep_exposure
+from featurestore.features.exposure import measure_total_exposure
 from featurestore.numeric.quantiles import grouped_quantiles
 from interference.functions.features.activation_arrays import Activations
 
@@ -53,22 +53,23 @@ def trim_stalls(activations: Activations) -> Activations:
     length = (activations.end - activations.start).astype(np.float64)
     by_function = grouped_quantiles(function, length, len(activations.functions), [0.5, _USUAL_QUANTILE])
     median, usual = by_function[function].T
-    # Cold starts and a new version may be rare and slow, so the median of the activation's own kind counts too.
-    kinds, kind = factorize_rows(function, activations.version, activations.cold.astype(np.int32))
+    # Cold starts, a new version and a type of node may be rare and slow, so the median of the own kind counts too.
+    cold = activations.cold.astype(np.int32)
+    kinds, kind = factorize_rows(function, activations.version, cold, activations.node_type)
     usual = np.maximum(usual, grouped_quantiles(kind, length, len(kinds), [0.5])[kind, 0])
     is_long = length > np.maximum(_LONG_FACTOR * usual, _MIN_LONG_US)
     if not is_long.any():
         return activations
     at_usual_length = replace(activations, end=activations.start + np.minimum(length, median).astype(np.int64))
-    crowd = _measure_exposures(at_usual_length, is_long).sum(axis=1)
+    crowd = _measure_exposure(at_usual_length, np.ones_like(is_long))
     is_long &= crowd <= max(_CROWDED_FACTOR * np.quantile(crowd[~is_long], _CROWDED_QUANTILE), _LONG_FACTOR)
-    to_ordinary, to_long = _measure_exposures(activations, is_long).T
-    is_unaccompanied = is_long & (to_ordinary < 1.0)
+    is_unaccompanied = is_long & (_measure_exposure(activations, ~is_long, is_long) < 1.0)
     # The runs of a function that a neighbour slows down pile up, so only other functions show that a node stalled.
-    is_among_long = to_long - _measure_own_exposure(activations, is_long) >= _MOSTLY
+    is_among_long = _measure_exposure(activations, is_long) - _measure_own_exposure(activations, is_long) >= _MOSTLY
     is_explained = _is_next_to_aggressor(activations, is_long, is_among_long)
     is_stalled = is_unaccompanied | (is_long & is_among_long & ~is_explained)
-    to_others, to_stalls = _measure_exposures(activations, is_stalled).T
+    to_stalls = _measure_exposure(activations, is_stalled)
+    to_others = _measure_exposure(activations, ~is_stalled, to_stalls > 0)
     return replace(
         activations,
         is_stalled=is_stalled,
@@ -80,9 +81,7 @@ def trim_stalls(activations: Activations) -> Activations:
 def _measure_own_exposure(activations: Activations, is_marked: Mask) -> Floats:
     """Return each activation's exposure to the marked activations of its own function."""
     _, group = factorize_rows(activations.node, activations.function)
-    has_marked = np.isin(group, group[is_marked])
-    own_node = np.where((activations.node >= 0) & has_marked, group, -1).astype(activations.node.dtype)
-    return _measure_exposures(replace(activations, node=own_node), is_marked)[:, 1]
+    return _measure_exposure(replace(activations, node=np.where(activations.node >= 0, group, -1)), is_marked)
 
 
 def _is_next_to_aggressor(activations: Activations, is_long: Mask, is_among_long: Mask) -> Mask:
@@ -91,16 +90,8 @@ def _is_next_to_aggressor(activations: Activations, is_long: Mask, is_among_long
     recurrences = np.bincount(function, is_among_long & ~is_long)
     is_aggressor = recurrences >= np.maximum(np.bincount(function) / 2, _MIN_RECURRENCES)
     is_marked: Mask = is_aggressor[function] & ~is_long
-    return _measure_exposures(activations, is_marked)[:, 1] >= _MOSTLY if is_marked.any() else is_marked
+    return _measure_exposure(activations, is_marked) >= _MOSTLY
 
 
-def _measure_exposures(activations: Activations, is_marked: Mask) -> Floats:
-    """Return each activation's exposure to the unmarked and to the marked activations, shape (n_activations, 2)."""
-    placed = np.flatnonzero(activations.node >= 0)
-    group = is_marked[placed].astype(np.int32)
-    exposure = sweep_exposure(
-        activations.node[placed], activations.start[placed], activations.end[placed], group, functions=2
-    )
-    exposures = np.zeros((len(activations), 2))
-    exposures[np.repeat(placed[exposure.rows], np.diff(exposure.indptr)), exposure.indices] = exposure.values
-    return exposures
+def _measure_exposure(activations: Activations, is_marked: Mask, is_needed: Mask | None = None) -> Floats:
+    return measure_total_exposure(activations.node, activations.start, activations.end, is_marked, is_needed)

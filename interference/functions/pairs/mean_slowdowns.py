@@ -1,8 +1,7 @@
-"""Reduce the pairs and the factors to the one sensitivity and the one pressure of a function that users see.
+"""Reduce the posterior to the two *sides* of each function: the mean slowdown that it suffers, and that it causes.
 
-The sensitivity is the mean slowdown that a function suffers from the other functions. The pressure is the mean
-slowdown that it causes, as a multiple of the mean sensitivity. A pair counts with its own estimate if it has
-one, and otherwise with the product of its factors.
+The mean is over all other functions. A pair counts with its own posterior if it has one, and otherwise with the
+product of its factors.
 """
 
 from collections.abc import Sequence
@@ -12,85 +11,136 @@ import numpy as np
 import scipy
 
 from featurestore.array_types import Floats, Ints, Mask
-from interference.functions.pairs.classify import PairTable
+from featurestore.records.interference_classes import MIN_SCORE
+from interference.functions.pairs.factor_priors import GRID, Factor
 from interference.functions.pairs.factors import Factors
-from interference.functions.pairs.systematic_error import RELATIVE_ERROR, SYSTEMATIC_ERROR
-from interference.functions.types import EstimatorOptions, SparseFit
+from interference.functions.pairs.posterior import Posterior
+from interference.functions.pairs.records import PairRecords
+from interference.functions.thresholds import MODEL
+from interference.functions.types import EstimatorOptions
+
+#: A side's distribution is represented by this many values, in a Latin hypercube with a row for each dimension and
+#: one for the rest. The rows are the same for all functions, so no result depends on their names or order.
+_DRAWS = 200
+_LEVELS = (np.arange(_DRAWS) * np.array([[1], [77], [123], [43], [161]]) % _DRAWS + 0.5) / _DRAWS
 
 
-class Figure(NamedTuple):
-    """A figure of each function with its interval, NaN if the function has too few overlaps. Shape (F,)."""
+class Side(NamedTuple):
+    """One side of each function. Shapes are (F,).
+
+    Attributes:
+        mean: The mean slowdown.
+        low: The lower end of its interval.
+        high: The upper end.
+        probability: The probability that it reaches `MIN_SCORE`.
+        is_high: Whether half of that score is probable enough, and the whole is then expected.
+        is_measured: Whether the function's own runs say enough, without its usage.
+        factors: Its factor in each dimension, shape (F, D).
+        log_sd: Its part of the standard deviation of the log of a predicted pair's slowdown.
+    """
 
     mean: Floats
     low: Floats
     high: Floats
-
-
-class _Side(NamedTuple):
-    """The factors of all functions in one role, shape (F, D), and the function in that role for each pair."""
-
-    means: Floats
-    variances: Floats
-    scatter: Floats
-    function: Ints
+    probability: Floats
+    is_high: Mask
+    is_measured: Mask
+    factors: Floats
+    log_sd: Floats
 
 
 def average_slowdowns(
-    fits: Sequence[SparseFit], factors: Factors, pairs: PairTable, options: EstimatorOptions
-) -> tuple[Figure, Figure]:
-    """Return the sensitivity and the pressure. The arguments are the inputs and the result of `classify_pairs`."""
-    has_column = np.concatenate([np.isin(fit.co_runners, fit.columns) for fit in fits])
-    noise = np.full(len(has_column), 1e6)
-    noise[has_column] = (factors.error**2 + SYSTEMATIC_ERROR**2) * (1.0 + factors.expected) ** 2
-    is_listed = np.isfinite(pairs.slowdown) & (pairs.victim != pairs.aggressor)
-    victims = _Side(factors.sensitivities, factors.sensitivity_variances, factors.scatter[0], pairs.victim[is_listed])
-    aggressors = _Side(factors.pressures, factors.pressure_variances, factors.scatter[1], pairs.aggressor[is_listed])
-    slowdown = pairs.slowdown[is_listed]
-    has_suffered = np.bincount(pairs.victim, minlength=len(fits)) > 0
-
-    suffered, variance = _average(victims, aggressors, factors.has_met, slowdown, noise[is_listed], options.common_sd)
-    sensitivity = _add_interval(suffered, variance + (RELATIVE_ERROR * suffered / 2) ** 2, options.interval)
-    caused, variance = _average(aggressors, victims, has_suffered, slowdown, noise[is_listed], 0.0)
-    typical = np.average(suffered, weights=factors.has_sensitivity + 1e-9)
-    pressure = _add_interval(caused, variance + (RELATIVE_ERROR * caused / 2) ** 2, options.interval) / typical
-    return (
-        Figure(*np.where(factors.has_sensitivity, sensitivity, np.nan)),
-        Figure(*np.where(factors.has_pressure, pressure, np.nan)),
+    records: PairRecords, factors: Factors, posterior: Posterior, is_victim: Mask, options: EstimatorOptions
+) -> tuple[Side, Side]:
+    """Return the suffered and the caused side. A workload that is no function is no victim."""
+    rows = np.isfinite(posterior.slowdown) & (records.victim != records.aggressor) & ~records.is_excluded
+    victims, aggressors = zip(*factors.dimensions, strict=True)
+    is_aggressor = is_victim | (np.bincount(records.aggressor, minlength=len(is_victim)) > 0)
+    roles = (
+        _Role(victims, factors.scatter[0], records.victim[rows], is_victim),
+        _Role(aggressors, factors.scatter[1], records.aggressor[rows], is_aggressor),
     )
+    noise = (factors.error[rows] ** 2 + MODEL.systematic_error**2) * (1.0 + factors.expected[rows]) ** 2
+    spread = (posterior.high - posterior.low)[rows] / (2 * scipy.special.ndtri((1.0 + options.interval) / 2))
+    overlaps = np.where(np.isfinite(records.estimate), records.overlaps, 0.0)[rows]
+    suffered, caused = (
+        _average(own, other, posterior.slowdown[rows], spread, noise, overlaps, factors.relative_sd, options)
+        for own, other in (roles, roles[::-1])
+    )
+    return suffered, caused
+
+
+class _Role:
+    """The factors of all functions in one role, shape (F, D), and the `function` in that role in each pair."""
+
+    def __init__(self, factors: Sequence[Factor], scatter: Floats, function: Ints, is_partner: Mask) -> None:
+        self.masses = [factor.masses for factor in factors]
+        self.means = np.column_stack([factor.mean for factor in factors])
+        self.variances = np.maximum(np.column_stack([factor.square for factor in factors]) - self.means**2, 0.0)
+        self.scatter = scatter
+        self.function = function
+        self.is_partner = is_partner
 
 
 def _average(
-    own: _Side, other: _Side, is_partner: Mask, slowdown: Floats, noise: Floats, common_sd: float
-) -> tuple[Floats, Floats]:
-    """Return the mean slowdown over each function's partners, and its variance.
+    own: _Role,
+    other: _Role,
+    slowdown: Floats,
+    spread: Floats,
+    noise: Floats,
+    overlaps: Floats,
+    relative_sd: float,
+    options: EstimatorOptions,
+) -> Side:
+    """`slowdown` and `spread` describe the posterior of each listed pair, and `noise` is the variance of its runs."""
+    n = len(own.is_partner)
+    n_partners = np.maximum(other.is_partner.sum() - other.is_partner, 1)
 
-    `slowdown` and `noise` are the estimate of each listed pair and the variance of its own runs. The runs of all
-    pairs of one function share an error of `common_sd`.
-    """
-    n = len(is_partner)
-
-    def sum_partners(values: Floats, replaced: Floats) -> Floats:
-        """Sum values of shape (F, D) over each function's partners, less a share of each listed one."""
+    def average_partners(values: Floats, replaced: Floats) -> Floats:
+        """Average values of shape (F, D) over each function's partners, less a share of each listed one."""
         listed = [np.bincount(own.function, replaced * column[other.function], n) for column in values.T]
-        return np.asarray(is_partner @ values - is_partner[:, None] * values - np.column_stack(listed))
+        total = other.is_partner @ values - other.is_partner[:, None] * values - np.column_stack(listed)
+        return np.asarray(np.maximum(total, 0.0) / n_partners[:, None])
 
-    unlisted = np.sum(own.means * sum_partners(other.means, np.ones(len(slowdown))), axis=1)
-    n_partners = np.maximum(is_partner.sum() - is_partner, 1)
-    mean = np.maximum((np.bincount(own.function, slowdown, n) + unlisted) / n_partners, 1e-6)
-
+    mean = np.sum(own.means * average_partners(other.means, np.ones(len(slowdown))), axis=1)
+    mean = np.maximum(mean + np.bincount(own.function, slowdown, n) / n_partners, 1e-6)
     # The share of each pair's uncertainty that its own runs remove.
     deviation = np.sum(own.scatter[own.function] * other.scatter[other.function], axis=1)
     measured = deviation / (deviation + noise)
-    variance = np.sum(own.variances * sum_partners(other.means, measured) ** 2, axis=1)
-    variance += np.sum(own.means**2 * sum_partners(other.variances, measured), axis=1)
-    variance += np.sum(own.scatter * sum_partners(other.scatter, measured), axis=1)
-    variance += (common_sd * np.bincount(own.function, measured, n)) ** 2
-    return mean, np.maximum(variance / n_partners**2, 1e-12)
+    weights = average_partners(other.means, measured)
+    variance = np.sum(own.means**2 * average_partners(other.variances, measured), axis=1) / n_partners
+    variance += np.sum(own.scatter * average_partners(other.scatter, measured), axis=1) / n_partners
+    # A pair far above its factors stands on its own runs, however few.
+    expected = np.sum(own.means[own.function] * other.means[other.function], axis=1)
+    own_share = np.maximum(measured, 1.0 - expected / np.maximum(slowdown, 1e-6))
+    variance += np.bincount(own.function, own_share * spread**2, n) / n_partners**2
+    variance += (options.common_sd * np.bincount(own.function, measured, n) / n_partners) ** 2
 
+    # A function's own factors may well be either zero or large, so their distributions are kept.
+    from_factors = np.sum(own.means * weights, axis=1)
+    weights *= np.minimum(mean / np.maximum(from_factors, 1e-12), 1.0)[:, None]
+    draws = np.tile(np.maximum(mean - from_factors, 0.0), (_DRAWS, 1))
+    for masses, weight, levels in zip(own.masses, weights.T, _LEVELS, strict=False):
+        cells = np.sum(np.cumsum(masses, axis=1)[:, :-1] < levels[:, None, None], axis=2)
+        draws += weight * GRID[cells]
+    shape = np.maximum(mean**2 / (variance + (MODEL.relative_error * mean / 2) ** 2), 1.0)
+    draws *= (
+        np.maximum(1.0 - 1.0 / (9.0 * shape) + scipy.special.ndtri(_LEVELS[-1:].T) / np.sqrt(9.0 * shape), 0.0) ** 3
+    )
+    low, high = np.quantile(draws, [(1.0 - options.interval) / 2, (1.0 + options.interval) / 2], axis=0)
 
-def _add_interval(mean: Floats, variance: Floats, interval: float) -> Floats:
-    """Return the means, and the interval of a gamma distribution with these moments, shape (3, F)."""
-    shape = np.maximum(mean**2 / variance, 1.0)
-    levels = np.array([[1.0 - interval], [1.0 + interval]]) / 2
-    low, high = mean + (scipy.special.gammaincinv(shape, levels) - shape) * np.sqrt(variance / shape)
-    return np.array([mean, np.clip(low, 0.0, mean), np.maximum(high, mean)])
+    precision = np.bincount(own.function, (overlaps > 0) / (noise + (MIN_SCORE / 2) ** 2), n)
+    has_overlaps = np.bincount(own.function, overlaps, n) >= options.min_overlaps
+    typical = average_partners(other.means, np.zeros(len(slowdown))) + 1e-12
+    relative_variance = np.sum(own.variances * typical**2, axis=1) / np.sum(own.means * typical + 1e-12, axis=1) ** 2
+    near_chance = np.mean(draws >= MIN_SCORE / 2, axis=0)
+    return Side(
+        mean=mean,
+        low=np.minimum(low, mean),
+        high=np.maximum(high, mean),
+        probability=np.mean(draws >= MIN_SCORE, axis=0),
+        is_high=(near_chance >= MODEL.high_side) & (mean >= MIN_SCORE * near_chance),
+        is_measured=has_overlaps & (precision * np.maximum(MIN_SCORE, mean / 2) ** 2 >= 1.0),
+        factors=own.means,
+        log_sd=np.sqrt(np.log1p(relative_variance) + np.log1p(relative_sd**2) / 2),
+    )

@@ -138,7 +138,7 @@ def _estimate_uncertainty(
     cholesky = Cholesky(gram, penalty)
     variance = cholesky.inverse_diagonal() * dispersion
     step = cholesky.solve(scores.sum(axis=0) + prior_score) if is_moved else np.zeros(len(penalty))
-    cluster_influence = cholesky.solve(scores.T)[q:].T
+    cluster_influence = scores @ cholesky.inverse_columns(np.arange(len(penalty)) >= q)
     return RegressionEstimate(
         beta=result.coefficients[:q],
         slowdown=(coefficients + step)[q:],

@@ -27,6 +27,7 @@ NODE = "node"  # A constant offset for each node.
 NODE_PERIOD = "spell of a node"  # An offset for each node in each period of the window.
 CPU_THROTTLING = "CPU throttling"  # How much the pod was throttled at its CPU limit.
 MEMORY_PRESSURE = "memory pressure"  # The pod's memory pressure.
+STARTUPS = "cold starts on the node"  # How many runtimes were starting there.
 NODE_SLOWNESS = "pace of the node"  # How slow the function's earlier and later activations on the node were.
 NODE_LOAD = "load of the node"  # How many co-runners its previous and next activation on the node had.
 FULL_NODE = "full node"  # How much more than the typical function this one suffers on a full node.
@@ -40,6 +41,7 @@ PRIOR_SD = {
     TREND: 0.05,
     NODE: 0.05,
     NODE_PERIOD: 0.05,
+    STARTUPS: 0.3,
     NODE_SLOWNESS: 0.1,
     NODE_LOAD: 0.05,
     FULL_NODE: 0.03,
@@ -283,9 +285,10 @@ def _stack_centered(groups: list[NDArray[np.floating]], n: int) -> Floats:
 
 
 def _pressure_columns(design: VictimDesign, rows: Ints) -> dict[str, Floats]:
-    """Return the pod's CPU throttling and memory pressure, if they vary. Missing values become the mean."""
+    """Return the throttling, the memory pressure and the starting runtimes, if they vary. A gap gets the mean."""
     columns = {}
-    for name, series in ((CPU_THROTTLING, design.throttled), (MEMORY_PRESSURE, design.pressure)):
+    by_name = {CPU_THROTTLING: design.throttled, MEMORY_PRESSURE: design.pressure, STARTUPS: design.startups}
+    for name, series in by_name.items():
         if series is None:
             continue
         values = series[rows]

@@ -6,10 +6,12 @@ drifts. If the duration only changes when neighbours come and go, the regression
 """
 
 from dataclasses import replace
+from typing import NamedTuple
 
 import numpy as np
 
 from featurestore.array_types import Floats, Ints
+from featurestore.numeric.linalg import widen_likelihood
 from interference.functions.regression.coefficient_estimation import RegressionEstimate
 from interference.functions.regression.slowdown_model import Exposures
 
@@ -24,13 +26,21 @@ _MAX_NOISE_RISE = 1.1
 _SMALL_NOISE_SHARE = 1 / 3
 
 
-def find_lasting_neighbours(exposures: Exposures, start: Floats, node: Ints) -> Ints:
-    """Return the columns of the lasting neighbours, or none if they hardly ever came or went."""
+class Lasting(NamedTuple):
+    """The columns of the lasting neighbours, and how many separate times each of them stayed."""
+
+    columns: Ints
+    stays: Floats
+
+
+def find_lasting_neighbours(exposures: Exposures, start: Floats, node: Ints) -> Lasting | None:
+    """Return the lasting neighbours, or None if they hardly ever came or went."""
     by_time = exposures.matrix[np.lexsort((start, node))]
     by_time.data = np.minimum(by_time.data, 1.0)
     changes = abs(by_time[1:] - by_time[:-1]).sum(axis=0)
-    lasting = np.flatnonzero(by_time.sum(axis=0) >= _MIN_STAY_ROWS * np.maximum(changes / 2, 1.0))
-    return lasting if changes[lasting].sum() >= _MIN_CHANGES else lasting[:0]
+    stays = np.maximum(changes / 2, 1.0)
+    columns = np.flatnonzero(by_time.sum(axis=0) >= _MIN_STAY_ROWS * stays)
+    return Lasting(columns, stays[columns]) if changes[columns].sum() >= _MIN_CHANGES else None
 
 
 def explains_changes(controlled: RegressionEstimate, free: RegressionEstimate, lasting: Ints, spread: float) -> bool:
@@ -41,29 +51,37 @@ def explains_changes(controlled: RegressionEstimate, free: RegressionEstimate, l
     if free.noise > max(_MAX_NOISE_RISE * controlled.noise, _SMALL_NOISE_SHARE * spread):
         return False
     log_slowdown, variance = _to_log_scale(free, lasting)
-    drift = _estimate_drift(controlled, free, lasting)
+    drift = max(_estimate_drift(controlled, free, lasting))
     size = np.mean(np.maximum(log_slowdown, 0.0) ** 2)
     return bool(size > _MIN_SLOWDOWN_TO_DRIFT**2 * (drift + np.median(variance)))
 
 
-def add_drift(controlled: RegressionEstimate, estimate: RegressionEstimate, lasting: Ints) -> RegressionEstimate:
-    """Widen the errors of the lasting neighbours by the drift that remains in either estimate."""
-    _, variance = _to_log_scale(estimate, lasting)
-    drift = _estimate_drift(controlled, estimate, lasting)
-    inflation = estimate.inflation.copy()
-    inflation[lasting] = np.maximum(inflation[lasting], 1.0 + drift / variance)
-    return replace(estimate, inflation=inflation)
+def add_drift(controlled: RegressionEstimate, estimate: RegressionEstimate, lasting: Lasting) -> RegressionEstimate:
+    """Widen the errors of the lasting neighbours by the drift that remains. It averages out over several stays."""
+    columns = lasting.columns
+    _, variance = _to_log_scale(estimate, columns)
+    in_runs, in_estimates = _estimate_drift(controlled, estimate, columns)
+    drift = np.maximum(in_runs / lasting.stays, in_estimates)
+    # Each stay drifts on its own, so this error does not cancel between neighbours as that of the baseline does.
+    added = np.zeros(len(estimate.slowdown))
+    added[columns] = np.maximum((variance + drift) / estimate.inflation[columns] - variance, 0.0)
+    added *= (1.0 + estimate.point) ** 2
+    prior = np.diag(estimate.prior_precision)
+    precision, _ = widen_likelihood(estimate.precision - prior, np.zeros(len(added)), added)
+    return replace(
+        estimate, precision=precision + prior, variance=estimate.variance + np.pad(added, (len(estimate.beta), 0))
+    )
 
 
-def _estimate_drift(controlled: RegressionEstimate, estimate: RegressionEstimate, lasting: Ints) -> float:
-    """Return the variance of the drift in the log duration.
+def _estimate_drift(controlled: RegressionEstimate, estimate: RegressionEstimate, lasting: Ints) -> list[float]:
+    """Return two estimates of the variance of the drift in the log duration.
 
     Drift shows as noise that only the controls remove, and as speed-ups next to lasting neighbours, which are as
     likely as the slowdowns that it feigns.
     """
     log_slowdown, variance = _to_log_scale(estimate, lasting)
     excess = (log_slowdown**2 - variance)[log_slowdown < 0]
-    return float(max(estimate.noise**2 - controlled.noise**2, excess.mean() if len(excess) else 0.0, 0.0))
+    return [max(estimate.noise**2 - controlled.noise**2, 0.0), max(excess.mean() if len(excess) else 0.0, 0.0)]
 
 
 def _to_log_scale(estimate: RegressionEstimate, columns: Ints) -> tuple[Floats, Floats]:

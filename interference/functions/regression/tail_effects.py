@@ -45,6 +45,9 @@ _POOLED_LOG_RATIO = 0.7
 _MAX_SELECTED = 8
 #: Lower bound of the density, which limits the evidence from any single outlier.
 _MIN_DENSITY = 2e-3
+#: A partial overlap is no evidence if the typical slowdown of a full one would add this much more. A run may wait
+#: for its neighbour far longer than they seem to overlap, and is then no slower than the fully overlapped runs.
+_MAX_MISSING_SLOWDOWN = 0.25
 #: At most this many activations are examined.
 _MAX_ROWS = 8_000
 #: When a pair is examined again, the log likelihood ratios of older slices are limited to this range.
@@ -53,7 +56,7 @@ _MAX_OLD_LOG_RATIO = 15.0
 
 
 def find_tail_effects(
-    residual: Floats, exposures: Exposures, factor: Floats, aggressors: Ints, *, pooled: bool = False
+    residual: Floats, exposures: Exposures, factor: Floats, typical: Floats, aggressors: Ints, *, pooled: bool = False
 ) -> TailEffects:
     """Measure the evidence that each aggressor slows down a share of the activations.
 
@@ -61,11 +64,12 @@ def find_tail_effects(
         residual: Log residuals of the regression, including the distances between modes, shape (n,).
         exposures: The regression's exposures. The first columns belong to `aggressors`.
         factor: The duration factor that the regression already explains, shape (n,).
+        typical: The regression's slowdown for each column of `exposures`.
         aggressors: Function codes, shape (m,).
         pooled: Whether this is one of several slices. Each activation is then left out of its own density, because
             among few rows an outlier would explain itself, and no number of slices would reveal an effect.
     """
-    if exposures.end_counts is None:
+    if exposures.end_counts is None or not len(aggressors):
         return TailEffects()
     rows = np.linspace(0, len(residual) - 1, min(len(residual), _MAX_ROWS)).astype(np.int64)
     positions = exposures.with_entries(np.arange(exposures.matrix.nnz))
@@ -73,6 +77,8 @@ def find_tail_effects(
     exposure = exposures.matrix.data[entries.data, None]
     end_counts = exposures.end_counts[entries.data, None]
     relative = _SLOWDOWNS / factor[rows][entries.indices, None]
+    missing = np.repeat(typical, np.diff(entries.indptr))[:, None] * np.maximum(1.0 - exposure, 0.0)
+    relative *= missing < _MAX_MISSING_SLOWDOWN
     covered = _estimate_coverage(entries, exposure[:, 0], end_counts[:, 0])[:, None]
     added = relative * exposure / (1.0 + _SLOWDOWNS * exposure * (1.0 / covered - 1.0))
     # Without this limit, no slowdown in the grid could explain the longest durations.

@@ -14,9 +14,11 @@ any order and in any process.
 from `end_correction`, and `coefficient_estimation` estimates the uncertainty. `duration_modes` removes the distance
 between several modes of the duration, and `tail_effects` examines the outliers that the regression down-weights.
 `lasting_neighbours` decides whether the controls for time apply, and `direct_comparison` checks each slowdown.
+`node_type_cells` tells the node types apart, and `few_overlaps` uses the runs that are too few for all this.
 """
 
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 
@@ -36,8 +38,11 @@ from interference.functions.regression.covariates import (
 from interference.functions.regression.direct_comparison import compare_directly
 from interference.functions.regression.duration_modes import scale_durations, separate_modes
 from interference.functions.regression.end_correction import build_end_correction
+from interference.functions.regression.few_overlaps import estimate_rare_aggressors, fit_rare_victim
 from interference.functions.regression.irls import RandomEffect, RegressionProblem
 from interference.functions.regression.lasting_neighbours import add_drift, explains_changes, find_lasting_neighbours
+from interference.functions.regression.node_type_cells import apply_weights, estimate_cells, weigh_cells
+from interference.functions.regression.row_sampling import sample_rows
 from interference.functions.regression.slowdown_model import (
     Exposures,
     count_overlaps,
@@ -48,7 +53,6 @@ from interference.functions.regression.slowdown_model import (
 from interference.functions.regression.tail_effects import find_tail_effects
 from interference.functions.types import (
     EstimatorOptions,
-    PartialEstimates,
     SparseFit,
     VictimDesign,
     VictimFit,
@@ -65,10 +69,6 @@ _MAX_CHANCE_SE = 2.5
 #: Only slowdowns of this many standard errors are removed from an input size. Removing the others would pass their
 #: errors on to the rest of the request.
 _CLEAR_SE = 2.0
-#: The estimates by node type clip the residuals at the slowdown plus this many standard deviations.
-_CLIP_SD = 3.0
-#: Such an estimate needs the information of this many full overlaps.
-_MIN_TYPE_INFORMATION = 0.5
 #: `EstimatorOptions.pseudo` without the controls for time. The fit starts from no slowdowns, and variances that
 #: adapt quickly would let the node and the load take over a slowdown that nearly all runs have.
 _FIRM_PRIOR_WEIGHT = 100.0
@@ -89,14 +89,19 @@ def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) ->
     aggressors = select_aggressors(fit.effective_overlaps, options.column_overlaps, options.max_columns)
     log_duration = log_durations(design, rows)
     if len(rows) < options.min_rows:
-        return replace(fit, reason="too few activations")
+        return fit_rare_victim(replace(fit, reason="too few activations"), design, rows, options)
     if np.ptp(log_duration) < 1e-9:
         return replace(fit, reason="constant duration")
-    exposures = select_exposures(design, rows, aggressors, pool_others=True)
+    exposures = unweighted = select_exposures(design, rows, aggressors, pool_others=True)
     if len(aggressors) == 0 and exposures.matrix.sum() < options.min_rows:
-        return replace(fit, reason="no neighbours")
+        return fit_rare_victim(replace(fit, reason="no neighbours"), design, rows, options)
 
     estimate, covariates = _regress(design, rows, aggressors, exposures, options)
+    node_type = design.node_type[rows]
+    weights = weigh_cells(estimate, exposures, node_type, options) if np.ptp(node_type) else None
+    if weights is not None and np.any(weights != 1.0):
+        exposures = apply_weights(exposures, weights, node_type)
+        estimate, covariates = _regress(design, rows, aggressors, exposures, options)
     offset = np.zeros(len(design.execution))
     for _ in range(_MODE_ROUNDS):
         residual = estimate.residual + offset[rows]
@@ -113,33 +118,24 @@ def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) ->
     if not np.all(np.isfinite(estimate.slowdown)):
         return replace(fit, reason="the fit did not converge")
     tail = find_tail_effects(
-        estimate.residual + offset[rows], exposures, estimate.factor, aggressors, pooled=options.pooled
+        estimate.residual + offset[rows],
+        exposures,
+        estimate.factor,
+        estimate.slowdown,
+        aggressors,
+        pooled=options.pooled,
     )
     if design.node_draws is not None:
         fit = replace(fit, node_doubt=float(np.mean(design.node_draws != design.node[:, None])))
     fit = replace(fit, tail=tail, effective_overlaps=fit.effective_overlaps / design.work_share)
-    work_share = design.work_share_of(aggressors)
-    if (concurrency := design.concurrency) is not None and PLACEBO in covariates.groups:
-        concurrency = replace(concurrency, total=concurrency.total[rows], per_function=concurrency.per_function[rows])
-
-        def compare(residual: Floats, *, only_slow_runs: bool) -> PartialEstimates:
-            excess = residual + np.log(estimate.factor)
-            direct = compare_directly(
-                excess,
-                exposures,
-                estimate.slowdown,
-                aggressors,
-                concurrency,
-                correct_exposure=options.stretch,
-                only_slow_runs=only_slow_runs,
-            )
-            share = design.work_share_of(direct.aggressors)
-            return replace(direct, estimate=direct.estimate * share, precision=direct.precision / share**2)
-
-        direct = compare(estimate.residual, only_slow_runs=False)
-        fit = replace(fit, direct=direct, direct_tail=compare(estimate.residual + offset[rows], only_slow_runs=True))
-    fit = _with_estimates(fit, _scale_slowdowns(estimate, work_share), aggressors, covariates, options)
-    return replace(fit, by_node_type=_split_by_node_type(fit, estimate, exposures, design.node_type[rows], options))
+    if PLACEBO in covariates.groups:
+        compare = partial(compare_directly, design, rows, exposures, estimate, aggressors, stretch=options.stretch)
+        fit = replace(fit, direct=compare(), direct_tail=compare(modes=offset[rows]))
+    scaled = _scale_slowdowns(estimate, design.work_share_of(aggressors))
+    fit = _with_estimates(fit, scaled, aggressors, covariates, options)
+    if weights is not None:
+        fit = replace(fit, by_node_type=estimate_cells(fit, estimate, unweighted, weights, node_type, options))
+    return replace(fit, rare=estimate_rare_aggressors(design, rows, aggressors, estimate))
 
 
 def fit_sparse(design: VictimDesign, options: EstimatorOptions) -> SparseFit:
@@ -156,7 +152,7 @@ def estimate_input_sizes(design: VictimDesign, options: EstimatorOptions) -> Flo
     rows = np.arange(len(design.execution))
     if len(rows) < options.min_rows:
         return np.full(len(rows), np.nan)
-    fit = fit_victim(design, options)
+    fit = fit_victim(sample_rows(design) if options.samples_rows else design, options)
     log_error = fit.se / (1.0 + fit.slowdown)
     aggressors = np.flatnonzero(np.log1p(fit.slowdown) > _CLEAR_SE * log_error)
     exposures = select_exposures(design, rows, aggressors, pool_others=False)
@@ -190,51 +186,17 @@ def _explains_little(estimate: RegressionEstimate, log_duration: Floats) -> bool
     return bool(is_chance.all() and estimate.noise > _MIN_NOISE_SHARE * log_duration.std())
 
 
-def _split_by_node_type(
-    fit: VictimFit, estimate: RegressionEstimate, exposures: Exposures, node_type: Ints, options: EstimatorOptions
-) -> PartialEstimates:
-    """Move each slowdown by one Newton step towards the residuals on each node type, and divide its precision."""
-    node_types, type_index = rank_codes(node_type)
-    m = len(fit.columns)
-    if len(node_types) == 1 or m == 0:
-        return PartialEstimates()
-    terms = evaluate_slowdowns(exposures, np.maximum(estimate.point, 0.0), correct_exposure=options.stretch)
-    row, column = exposures.entry_rows, exposures.matrix.indices
-    slope = terms.jacobian.data * (1.0 + terms.slowdown)
-    limit = _CLIP_SD * estimate.noise + np.log1p(terms.slowdown)
-
-    def total(values: Floats) -> Floats:
-        sums = np.bincount(column * len(node_types) + type_index[row], values, len(estimate.point) * len(node_types))
-        return sums.reshape(-1, len(node_types))[:m].astype(np.float64)
-
-    # A neighbour that is always there on a type says nothing, because each type has its own baseline.
-    information = np.maximum(total(slope**2) - total(slope) ** 2 / np.bincount(type_index), 1e-9)
-    step = total(slope * np.clip(estimate.residual[row], -limit, limit)) / information
-    share = information / information.sum(axis=1, keepdims=True)
-    is_usable = (information >= _MIN_TYPE_INFORMATION) & np.isfinite(fit.se[fit.columns, None])
-    step = np.where(is_usable, step, 0.0)
-    step -= np.sum(share * step, axis=1, keepdims=True)
-    pair, kind = np.nonzero(is_usable)
-    log_error = (fit.se / (1.0 + fit.slowdown))[fit.columns[pair]]
-    return PartialEstimates(
-        aggressors=fit.columns[pair],
-        node_types=node_types[kind],
-        estimate=fit.log_slowdown[pair] + step[is_usable],
-        precision=share[is_usable] / np.maximum(log_error, 1e-6) ** 2,
-    )
-
-
 def _regress(
     design: VictimDesign, rows: Ints, aggressors: Ints, exposures: Exposures, options: EstimatorOptions
 ) -> tuple[RegressionEstimate, Covariates]:
     """Fit the regression, without the controls for time if lasting neighbours explain how the duration changes."""
     controlled, covariates = _solve(design, rows, aggressors, exposures, options, follows_time=True)
     lasting = find_lasting_neighbours(exposures, design.start[rows], design.node[rows])
-    if not len(lasting):
+    if lasting is None:
         return controlled, covariates
     free_options = replace(options, pseudo=_FIRM_PRIOR_WEIGHT)
     free, free_covariates = _solve(design, rows, aggressors, exposures, free_options, follows_time=False)
-    if explains_changes(controlled, free, lasting, float(log_durations(design, rows).std())):
+    if explains_changes(controlled, free, lasting.columns, float(log_durations(design, rows).std())):
         return add_drift(controlled, free, lasting), free_covariates
     return add_drift(controlled, controlled, lasting), covariates
 
@@ -268,11 +230,11 @@ def _solve(
 
 def _fit_without_estimates(design: VictimDesign, n_rows: int) -> VictimFit:
     effective_overlaps, activations = count_overlaps(design)
-    node_types, counts = np.unique(design.node_type, return_counts=True)
+    node_types, counts = np.unique(design.node_type[np.unique(design.node, return_index=True)[1]], return_counts=True)
     return VictimFit(
         victim=design.victim,
         rows=n_rows,
-        rows_by_node_type=dict(zip(node_types.tolist(), counts.tolist(), strict=True)),
+        nodes_by_type=dict(zip(node_types.tolist(), counts.tolist(), strict=True)),
         reason="",
         slowdown=np.full(design.functions, np.nan),
         se=np.full(design.functions, np.nan),
@@ -309,10 +271,6 @@ def _with_estimates(
         tested = aggressors[covariates.placebos]
         placebo_se = by_function(np.sqrt(estimate.variance[placebos]), codes=tested)
         fit = replace(fit, placebo=by_function(estimate.beta[placebos], codes=tested), placebo_se=placebo_se)
-
-    if len(estimate.point) > m:
-        error = np.sqrt(estimate.variance[-1] * estimate.inflation[-1])
-        fit = replace(fit, others=(float(estimate.slowdown[-1]), float(error)))
 
     # The delta method converts precisions to the scale of log(1 + slowdown).
     derivative = (1.0 + point) / np.sqrt(inflation)

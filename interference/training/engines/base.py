@@ -6,16 +6,18 @@ from typing import Any, Protocol
 
 import pyarrow as pa
 
+from featurestore.microseconds import HOUR_US
 from featurestore.schemas import OTHER_PODS
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.functions.attribution.matching import DEFAULT_STEP_US
 from interference.functions.pooling import FunctionEvidence
 from interference.functions.types import EstimatorOptions
 from interference.registry.slices import Slice
 from interference.training.engines.cluster_traits import ClusterTraits
+from interference.training.engines.new_versions import VersionUsage
 from interference.training.window_slices import ReadClaims
 from interference.windows.pooling.slices import SliceEstimates
-from pipeline.cpu_limit import available_cpus
+from pipeline.process.cpu_limit import available_cpus
 
 #: Receives the completed and the total amount of work.
 Progress = Callable[[int, int], None]
@@ -37,6 +39,7 @@ class TrainingData:
         since: The slice consists of the activations that started at or after this time, in epoch microseconds.
         until: End of the slice, exclusive.
         other_pods: Usage windows of the pods that are not functions.
+        complete: For a part of a busy slice, the range of time in which all running activations were read.
     """
 
     activations: pa.Table
@@ -46,6 +49,7 @@ class TrainingData:
     since: int
     until: int
     other_pods: pa.Table = field(default_factory=OTHER_PODS.empty_table)
+    complete: tuple[int, int] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,22 +76,28 @@ class SliceSummary:
     Attributes:
         evidence: The regressions.
         traits: The cluster's traits.
+        versions: The usage of each function's newest version.
+        renewed: The functions whose evidence from earlier slices is void; see `new_versions`.
         first_start: Start of the first training row in epoch microseconds, or None without training rows.
         last_end: End of the last training row, likewise.
         counts: Numbers of activations, composites, placed activations, training rows and exposures.
         attribution: The result of `summarize_attribution`.
         peak_usage: The highest usage of each resource by one function on one node.
         tables: The descriptive tables of `slice_pooling.TABLE_KEYS`, and the table ``concurrency``.
+        concurrency_us: The time that this table covers. If that is less than an hour, the slice before completes it.
     """
 
     evidence: FunctionEvidence = field(default_factory=FunctionEvidence)
     traits: ClusterTraits = field(default_factory=ClusterTraits)
+    versions: Mapping[str, VersionUsage] = field(default_factory=dict)
+    renewed: frozenset[str] = frozenset()
     first_start: int | None = None
     last_end: int | None = None
     counts: Mapping[str, int] = field(default_factory=dict)
     attribution: Mapping[str, float] = field(default_factory=dict)
     peak_usage: tuple[float, ...] = (0.0, 0.0, 0.0, 0.0)
     tables: Mapping[str, pa.Table] = field(default_factory=dict)
+    concurrency_us: int = HOUR_US
 
 
 #: A slice's summary, and the resources used by each of its activations, with the `RESOURCE_USAGE` schema.

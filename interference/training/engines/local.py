@@ -5,14 +5,16 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 
+from featurestore.microseconds import from_micros
 from featurestore.numeric.parallel_map import create_pool
-from featurestore.store import training_data
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import training_data
 from interference.registry.checkpoints import Checkpoints
 from interference.registry.slices import Slice, read_range
 from interference.training.engines.base import Progress, SliceFit, TrainingData, TrainingOptions
 from interference.training.engines.resumable_fits import ResumableFits
 from interference.training.engines.slice_fit import fit_slice
+from interference.training.slice_parts import Part
 from interference.training.window_slices import ReadClaims, fit_locally
 from interference.windows.pooling.slices import SliceEstimates
 
@@ -46,5 +48,9 @@ class LocalEngine:
 
 def read_slice(store: Store, cluster: str, part: Slice) -> TrainingData:
     """Read the input of `fit_slice`."""
-    tables = training_data.read_period(store, cluster, read_range(part))
-    return TrainingData(**tables, since=part.since, until=part.until)
+    span = read_range(part)
+    if not isinstance(part, Part):
+        return TrainingData(**training_data.read_period(store, cluster, span), since=part.since, until=part.until)
+    activations = training_data.read_busy_activations(store, cluster, span, from_micros(part.earliest), part.max_rows)
+    tables = training_data.read_period(store, cluster, span, activations=activations)
+    return TrainingData(**tables, since=part.since, until=part.until, complete=(part.read_since, part.read_until))

@@ -178,13 +178,15 @@ def keep_most_frequent(table: pa.Table) -> pa.Table:
     return table.take(np.sort(np.argsort(-count, kind="stable")[:_MAX_CO_RUNNER_SETS]))
 
 
-def build_concurrency_table(activations: Activations, until: int, placements: pa.Table) -> pa.Table:
+def build_concurrency_table(
+    activations: Activations, until: int, placements: pa.Table, length: int = HOUR_US
+) -> pa.Table:
     """Return the mean concurrency and pod count of each function on each node in the last hour.
 
     The hour ends at `until` (epoch microseconds). A pod that existed for ten minutes counts as one sixth. The pod
-    count is null if no placement is known.
+    count is null if no placement is known. A shorter `length` gives only its share of the means.
     """
-    first = until - HOUR_US
+    first = until - length
     selected = np.flatnonzero(
         (activations.end > first)
         & (activations.start < until)
@@ -234,7 +236,6 @@ def build_pair_table(table: PairTable, evidence: FunctionEvidence) -> pa.Table:
     period = np.concatenate([np.zeros((0, 2), np.int64), *evidence.periods])
     status = np.array(table.status, dtype=object)
     selected = np.flatnonzero(table.effective_overlaps > 0)
-    p95 = np.full(len(status), np.nan) if table.slowdown_p95 is None else table.slowdown_p95
     victims, aggressors = (names.take(codes).to_pylist() for codes in (table.victim, table.aggressor))
     reasons = spare_unidentified(table.reason, victims, aggressors)
     columns = {
@@ -247,7 +248,7 @@ def build_pair_table(table: PairTable, evidence: FunctionEvidence) -> pa.Table:
         "activations": table.activations[selected],
         "period_start": pa.array(period[selected, 0], TIME),
         "period_end": pa.array(period[selected, 1], TIME),
-        "slowdown_p95": from_floats(p95[selected]),
+        "slowdown_p95": from_floats(table.slowdown_p95[selected]),
         "signal": pa.nulls(len(selected), TEXT),
         "verdict": pa.array([reason.verdict for reason in reasons], TEXT).take(selected),
         "reason": pa.array(reasons, TEXT).take(selected),

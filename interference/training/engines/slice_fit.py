@@ -16,6 +16,7 @@ import pyarrow.compute as pc
 from featurestore.array_types import Ints, Mask
 from featurestore.arrow_conversion import factorize_rows, to_micros
 from featurestore.features.exposure import Exposure
+from featurestore.microseconds import HOUR_US
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.numeric.parallel_map import map_ordered
 from interference.functions.attribution.matching import attribute_activations, summarize_attribution
@@ -29,11 +30,11 @@ from interference.functions.features.design_matrix import (
 )
 from interference.functions.features.lineage import Lineage, build_lineage
 from interference.functions.features.stalls import trim_stalls
-from interference.functions.pooling import FunctionEvidence
+from interference.functions.pooling import FunctionEvidence, drop_aggressors
 from interference.functions.regression.victim_fit import estimate_input_sizes, fit_sparse
 from interference.functions.types import SparseFit, VictimDesign
 from interference.profiles import activation_usage, function_profiles
-from interference.training.engines import output_tables
+from interference.training.engines import new_versions, output_tables
 from interference.training.engines.base import (
     Progress,
     SliceFit,
@@ -90,20 +91,35 @@ def fit_slice(
         traits = find_traits(trimmed, data.other_pods, lineage)
         activations = apply_traits(activations, traits, data.other_pods)
         data = replace(data, activations=data.activations.schema.empty_table())
-        profiles, peak_usage = function_profiles.measure_amounts(activations, data.placements, usage, options.step_us)
+        names = activations.functions.to_pylist()
+        last_version = new_versions.find_last_versions(activations)
+        is_old = activations.version != last_version[activations.function]
+        profiles, peak_usage, old_cores = function_profiles.measure_amounts(
+            activations, data.placements, usage, options.step_us, is_old
+        )
+        cores = np.full(len(names), np.nan)
+        cores[profiles.function[profiles.node_type < 0]] = profiles.p50[profiles.node_type < 0, 0]
+        renewed = np.flatnonzero(new_versions.differ_in_usage(old_cores, cores)).tolist()
 
         in_slice = _started_in(activations.start, data)
         activations = replace(activations, is_training_row=activations.is_training_row & in_slice)
         is_fitted = trimmed.is_training_row & in_slice
+        if data.complete:
+            is_fitted &= trimmed.end <= data.complete[1]
+            options = replace(options, estimation=replace(options.estimation, samples_rows=True))
         trimmed = replace(activations, is_stalled=trimmed.is_stalled, end=trimmed.end, is_training_row=is_fitted)
+        trimmed = new_versions.separate_old_versions(trimmed, renewed)
         exposure = compute_exposure(trimmed)
         pending = {
             "function_stats": pool.submit(output_tables.build_function_stats, activations, in_slice),
             "latencies": pool.submit(output_tables.build_latency_table, activations),
-            "co_runner_sets": pool.submit(output_tables.build_co_runner_table, activations, exposure),
+            "co_runner_sets": pool.submit(
+                output_tables.build_co_runner_table, replace(activations, functions=trimmed.functions), exposure
+            ),
             "concurrency": pool.submit(_build_concurrency_table, activations, data),
         }
         fits = _fit_victims(trimmed, exposure, lineage, options, progress, processes, saved)
+        fits = [drop_aggressors(fit, fit.co_runners >= len(names)) for fit in fits[: len(names)]]
         tables = {name: table.result() for name, table in pending.items()}
 
     weight = np.bincount(activations.function, minlength=len(activations.functions))
@@ -115,6 +131,11 @@ def fit_slice(
     summary = SliceSummary(
         evidence=_collect_evidence(activations, fits, span or [data.since, data.until], data),
         traits=traits,
+        versions={
+            names[code]: new_versions.VersionUsage(activations.versions[last_version[code]], cores[code])
+            for code in np.flatnonzero(np.isfinite(cores)).tolist()
+        },
+        renewed=frozenset(names[code] for code in renewed),
         first_start=span[0] if span else None,
         last_end=span[1] if span else None,
         counts={
@@ -126,6 +147,7 @@ def fit_slice(
         attribution=attribution,
         peak_usage=tuple(peak_usage.tolist()),
         tables=tables,
+        concurrency_us=_find_concurrency_period(activations, data)[1],
     )
     return summary, resource_usage
 
@@ -136,14 +158,25 @@ def measure_concurrency(data: TrainingData, options: TrainingOptions) -> pa.Tabl
 
 
 def _build_concurrency_table(activations: Activations, data: TrainingData) -> pa.Table:
+    until, length = _find_concurrency_period(activations, data)
+    return output_tables.build_concurrency_table(activations, until, data.placements, length)
+
+
+def _find_concurrency_period(activations: Activations, data: TrainingData) -> tuple[int, int]:
+    """Return the end and the length of the last hour, or of a part's share of it."""
+    if data.complete:
+        until = min(int(activations.start.max(initial=data.since)) + 1_000_000, data.until)
+        return until, min(until - data.since, HOUR_US)
     last_start = int(activations.start.max(where=_started_in(activations.start, data), initial=data.since))
-    return output_tables.build_concurrency_table(activations, last_start + 1_000_000, data.placements)
+    return last_start + 1_000_000, HOUR_US
 
 
 def prepare_data(data: TrainingData, options: TrainingOptions) -> PreparedData:
     """Find the node of each activation, measure its resource usage, and convert the records to NumPy arrays."""
     records = sort_by_start(data.activations)
     usage = data.usage.filter(pc.is_finite(data.usage["value"]))
+    if data.complete:  # The first samples also cover activations that were not read.
+        usage = usage.filter(to_micros(usage["at"]) - options.step_us >= data.complete[0])
     cpu = usage.filter(pc.equal(usage["metric"], "cpu_cores"))
     attributed = attribute_activations(
         records, data.placements, cpu, skew_us=options.skew_us, step_us=options.step_us, threads=options.threads
@@ -205,14 +238,21 @@ def _fit_victims(
         # The functions of a workflow are fitted twice. The first fit estimates the size of each request's input.
         exposure = compute_work_exposure(activations, lineage)
         build_work_designs = partial(iter_work_designs, activations, exposure, options.estimation, lineage)
+        unsampled = replace(options.estimation, samples_rows=False)  # Each run passes its size on to its request.
         pairs = lineage.linked_functions(activations.function)
         linked = sorted({first for first, second in pairs if first != second})
         sizes = np.full(len(activations), np.nan)
-        estimates = fit_victims("sizes", np.ndarray, estimate_input_sizes, partial(build_work_designs, sizes), linked)
+        build_whole_designs = partial(iter_work_designs, activations, exposure, unsampled, lineage, sizes)
+        estimates = fit_victims("sizes", np.ndarray, estimate_input_sizes, build_whole_designs, linked)
         for victim, own_sizes in zip(linked, estimates, strict=True):
             sizes[activations.training_rows_of(victim)] = own_sizes
         build_designs = partial(build_work_designs, lineage.mean_of_relatives(activations.function, sizes))
-    return fit_victims("slowdowns", SparseFit, fit_sparse, build_designs, range(len(activations.functions)))
+    victims = range(len(activations.functions))
+    fits = fit_victims("slowdowns", SparseFit, fit_sparse, build_designs, victims)
+    if not options.estimation.samples_rows:
+        return fits
+    n_rows = np.bincount(activations.function[activations.is_training_row], minlength=len(victims)).tolist()
+    return [replace(fit, rows=rows) for fit, rows in zip(fits, n_rows, strict=True)]
 
 
 def _collect_evidence(
@@ -230,5 +270,10 @@ def _collect_evidence(
         fits=fits,
         periods=[np.tile(span, (len(fit.co_runners), 1)) for fit in fits],
         versions={name: ", ".join(labels) for name, labels in versions.items()},
+        last_versions={
+            name: activations.versions[code].rsplit(" ", 4)[0]  # The label ends with the two limits.
+            for name, code in zip(names, new_versions.find_last_versions(activations).tolist(), strict=True)
+            if code >= 0
+        },
         os_kernels=frozenset(data.nodes["kernel"].filter(is_valid).drop_null().to_pylist()),
     )

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, cast
 
 from featurestore.numeric.parallel_map import map_ordered
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.registry.slices import Slice, digest_code
 from interference.training.engines.base import Progress, SliceFit, TrainingOptions
 from interference.training.engines.local import read_slice

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from pipeline.cpu_limit import THREAD_VARIABLES
 from pipeline.errors import PermanentError
+from pipeline.process.cpu_limit import THREAD_VARIABLES
 
 SOURCE = "spark"
 

@@ -13,8 +13,8 @@ import msgspec
 import structlog
 
 from featurestore.snapshot import Snapshot
-from featurestore.store import control_store
-from featurestore.store.control_store import ControlStore
+from featurestore.store.engine import control_store
+from featurestore.store.engine.control_store import ControlStore
 from jobs.runtime.periodic import FileSignature, file_signature
 from jobs.streams.hosts import inputs
 from jobs.streams.hosts.evaluation import SEARCH_TIME_LIMIT, JobEvaluation, evaluate_job

@@ -13,9 +13,9 @@ import pyarrow as pa
 import structlog
 
 from featurestore.snapshot import TABLES
-from featurestore.store import queries
-from featurestore.store.database import Store
-from featurestore.store.ingest import ingest
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import queries
+from featurestore.store.writes.ingest import ingest
 from jobs.config import ClusterSettings, KubernetesSettings, StoreSettings, client_factories
 from jobs.runtime.periodic import PeriodicTask
 from jobs.runtime.status_files import REGIONS_FILE

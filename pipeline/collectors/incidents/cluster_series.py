@@ -26,7 +26,7 @@ from pipeline.collectors.windows.pod_history import (
 from pipeline.collectors.windows.provenance import ORIGIN_LABELS
 from pipeline.collectors.windows.survey import CONTAINERS, MEMORY_LIMIT, QueryOptions, Survey, skip_if_refused
 from pipeline.collectors.workloads import PodName
-from pipeline.promql import build_selector, join_labels, match_any
+from pipeline.monitoring.promql import build_selector, join_labels, match_any
 from pipeline.records import Labels, Series
 from pipeline.source_interfaces import MetricsSource
 

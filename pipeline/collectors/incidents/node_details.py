@@ -29,7 +29,8 @@ from pipeline.collectors.windows.latency import LatencyReader
 from pipeline.collectors.windows.pod_history import LIMITS, pod_from_cluster_labels
 from pipeline.collectors.windows.survey import CONTAINERS, FROM_KUBELET, WHOLE_POD, LatencySignal
 from pipeline.collectors.workloads import PodName
-from pipeline.counted_resources import COUNTED_RESOURCES, FULL_SHARE, CountedResource
+from pipeline.monitoring.counted_resources import COUNTED_RESOURCES, FULL_SHARE, CountedResource
+from pipeline.monitoring.promql import join_matchers, match_any
 from pipeline.node_timeline import (
     OPERATION_BYTES,
     SATURATED_DISK_QUEUE,
@@ -43,7 +44,6 @@ from pipeline.node_timeline import (
     TimelinePod,
 )
 from pipeline.objects.workloads import is_valid_name
-from pipeline.promql import join_matchers, match_any
 from pipeline.records import Labels, LatencySource, Series
 
 _AMOUNTS: Final = {

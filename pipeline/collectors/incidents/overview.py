@@ -14,7 +14,7 @@ from pipeline.collectors.windows.collector import PodLocation
 from pipeline.collectors.windows.counters import LATE_S, Floats, Grid
 from pipeline.collectors.windows.survey import CPU, NODE_CPU
 from pipeline.collectors.workloads import PodName
-from pipeline.counted_resources import COUNTED_RESOURCES, CountedResource
+from pipeline.monitoring.counted_resources import COUNTED_RESOURCES, CountedResource
 from pipeline.node_timeline import (
     LOOP_GAP_S,
     SETTLED_S,

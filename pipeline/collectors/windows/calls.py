@@ -17,7 +17,6 @@ from typing import Final, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from pipeline.call_sources import LINKERD_INBOUND, NOT_DENIED, CallSource, Reporter
 from pipeline.collectors.node_usage import strip_port
 from pipeline.collectors.windows.addresses import AddressBook, Upstream, parse_host, parse_upstream, qualify_host
 from pipeline.collectors.windows.counters import (
@@ -44,9 +43,10 @@ from pipeline.collectors.windows.survey import (
     skip_if_refused,
 )
 from pipeline.collectors.workloads import ClusterObjects, PodName
-from pipeline.latency_families import find_rounding_loss
+from pipeline.monitoring.call_sources import LINKERD_INBOUND, NOT_DENIED, CallSource, Reporter
+from pipeline.monitoring.latency_families import find_rounding_loss
+from pipeline.monitoring.promql import Counter, join_labels, join_matchers, match_any, quote_label, quote_string
 from pipeline.objects.workloads import is_valid_name
-from pipeline.promql import Counter, join_labels, join_matchers, match_any, quote_label, quote_string
 from pipeline.records import Labels
 from pipeline.schemas import CALLS, TIME
 from pipeline.source_interfaces import MetricsSource

@@ -12,7 +12,7 @@ from pipeline.collectors.node_usage import strip_port
 from pipeline.collectors.windows.counters import to_datetime
 from pipeline.collectors.windows.provenance import ScrapeTargets
 from pipeline.errors import PermanentError
-from pipeline.promql import build_selector, join_labels, quote_label, quote_string
+from pipeline.monitoring.promql import build_selector, join_labels, quote_label, quote_string
 from pipeline.records import ClusterSelection, Labels
 from pipeline.source_interfaces import MetricsSource
 

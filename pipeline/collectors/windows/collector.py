@@ -36,9 +36,9 @@ from pipeline.collectors.windows.pod_history import KnownCluster, PodHistory
 from pipeline.collectors.windows.provenance import ORIGIN_LABELS
 from pipeline.collectors.windows.survey import QueryOptions, Survey, skip_if_refused
 from pipeline.collectors.workloads import PodName, workload_row
-from pipeline.inventory import EXPORTERS, SeenMetrics
+from pipeline.monitoring.inventory import EXPORTERS, SeenMetrics
+from pipeline.monitoring.promql import Counter, build_selector, join_labels, join_matchers
 from pipeline.objects.workloads import is_valid_name
-from pipeline.promql import Counter, build_selector, join_labels, join_matchers
 from pipeline.records import Batch, Labels, LatencySource, NodeFacts
 from pipeline.schemas import CALLS, TIME, WINDOW_MEASUREMENTS, WINDOWS, WORKLOADS
 from pipeline.source_interfaces import MetricsSource

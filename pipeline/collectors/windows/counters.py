@@ -20,7 +20,7 @@ import numpy as np
 import numpy.typing as npt
 
 from pipeline.errors import SourceError
-from pipeline.promql import Counter, join_labels
+from pipeline.monitoring.promql import Counter, join_labels
 from pipeline.records import Series
 from pipeline.source_interfaces import MetricsSource
 

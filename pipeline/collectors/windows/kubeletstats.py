@@ -5,7 +5,7 @@ from typing import Final
 from pipeline.collectors.usage_query_runner import VIRTUAL_INTERFACES
 from pipeline.collectors.windows.counters import Aggregation, WindowReader, WindowValues
 from pipeline.collectors.windows.provenance import ORIGIN_LABELS
-from pipeline.promql import Counter, build_selector
+from pipeline.monitoring.promql import Counter, build_selector
 from pipeline.records import Series
 
 PREFIX: Final = "k8s_pod_"

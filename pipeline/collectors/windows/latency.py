@@ -31,14 +31,14 @@ from pipeline.collectors.windows.survey import (
     skip_if_refused,
 )
 from pipeline.collectors.workloads import PodName
-from pipeline.latency_families import (
+from pipeline.monitoring.latency_families import (
     Tier,
     describe_unit_problem,
     find_rounding_loss,
     include_failures,
     times_own_requests,
 )
-from pipeline.promql import Counter, build_selector, join_labels, join_matchers, match_any
+from pipeline.monitoring.promql import Counter, build_selector, join_labels, join_matchers, match_any
 from pipeline.records import Labels, LatencySource
 from pipeline.source_interfaces import MetricsSource
 

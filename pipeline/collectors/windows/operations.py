@@ -27,8 +27,8 @@ from pipeline.collectors.windows.counters import (
 )
 from pipeline.collectors.windows.request_mix import OTHERS, Operation, RequestMix, Requests, add_requests
 from pipeline.collectors.windows.survey import IDENTITY_LABELS, MAX_LABEL_LENGTH, LatencySignal, skip_if_refused
-from pipeline.latency_families import MAX_OPERATIONS
-from pipeline.promql import join_labels, join_matchers, match_any, quote_label
+from pipeline.monitoring.latency_families import MAX_OPERATIONS
+from pipeline.monitoring.promql import join_labels, join_matchers, match_any, quote_label
 from pipeline.source_interfaces import MetricsSource
 
 #: The labels whose values together name an operation.

@@ -29,6 +29,7 @@ from pipeline.collectors.windows.survey import (
 )
 from pipeline.collectors.workloads import ClusterObjects, CurrentPod, PodName
 from pipeline.function_names import FunctionIndex, guess_function, name_unidentified
+from pipeline.monitoring.promql import build_selector, join_labels, join_matchers, match_any
 from pipeline.node_timeline import ExitReport
 from pipeline.objects.pod_resources import IndirectResources
 from pipeline.objects.workloads import (
@@ -41,7 +42,6 @@ from pipeline.objects.workloads import (
     map_guesses_to_owners,
     map_owners_to_templates,
 )
-from pipeline.promql import build_selector, join_labels, join_matchers, match_any
 from pipeline.records import Labels, NodeAddress, NodeFacts, PodAddress, PodResources, Series
 from pipeline.source_interfaces import MetricsSource
 from pipeline.workload_names import WorkloadName

@@ -18,8 +18,8 @@ from pipeline.collectors.node_usage import strip_port
 from pipeline.collectors.windows.counters import to_datetime
 from pipeline.collectors.workloads import PodName
 from pipeline.errors import PermanentError
+from pipeline.monitoring.promql import build_selector, join_labels
 from pipeline.objects.workloads import is_valid_name
-from pipeline.promql import build_selector, join_labels
 from pipeline.records import Labels, Rejection, Series
 from pipeline.source_interfaces import MetricsSource
 

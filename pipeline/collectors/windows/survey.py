@@ -12,7 +12,6 @@ from typing import Final, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from pipeline.call_sources import CALL_SOURCES, LINKERD_INBOUND, CallSource, select_call_sources
 from pipeline.collectors.node_usage import strip_port
 from pipeline.collectors.windows import kubeletstats
 from pipeline.collectors.windows.cluster_selection import (
@@ -25,10 +24,11 @@ from pipeline.collectors.windows.cluster_selection import (
 from pipeline.collectors.windows.counters import MIN_SERVER_WINDOW_S, Floats, Grid, to_datetime, uses_raw_samples
 from pipeline.collectors.windows.provenance import ScrapeTargets
 from pipeline.collectors.workloads import ClusterObjects
-from pipeline.counted_resources import GPU_MEMORY
 from pipeline.errors import SourceError
-from pipeline.inventory import EXPORTERS, Exporter, SeenMetrics, Span, join_spans
-from pipeline.latency_families import (
+from pipeline.monitoring.call_sources import CALL_SOURCES, LINKERD_INBOUND, CallSource, select_call_sources
+from pipeline.monitoring.counted_resources import GPU_MEMORY
+from pipeline.monitoring.inventory import EXPORTERS, Exporter, SeenMetrics, Span, join_spans
+from pipeline.monitoring.latency_families import (
     LATENCY_FAMILIES,
     LatencyFamily,
     Tier,
@@ -37,9 +37,17 @@ from pipeline.latency_families import (
     refine_by_labels,
     select_by_name,
 )
-from pipeline.monitoring_setups import recognise_setup
+from pipeline.monitoring.monitoring_setups import recognise_setup
+from pipeline.monitoring.promql import (
+    Counter,
+    build_selector,
+    join_labels,
+    join_matchers,
+    match_any,
+    quote_label,
+    quote_string,
+)
 from pipeline.objects.workloads import is_valid_name
-from pipeline.promql import Counter, build_selector, join_labels, join_matchers, match_any, quote_label, quote_string
 from pipeline.records import ClusterSelection, Labels
 from pipeline.source_interfaces import MetricsSource
 

@@ -5,7 +5,7 @@ import numpy as np
 from benchmarks.placement.replay.affinity_scoring import AffinityScorer
 from rules.framework.advice import Expression, PodTerm, PreferredNodeTerm
 from rules.view.node_arrays import index_nodes
-from tests.support.scenarios import node
+from testbed.fakes.scenarios import node
 from tests.support.scheduler_oracle import PREFERRED
 
 HOST = "kubernetes.io/hostname"

@@ -168,7 +168,7 @@ CASES: Mapping[str, Case] = {
     "all take 0 ms": Case(lambda: _with_duration(_history(), 0), warning=_CONSTANT),
     "negative waits": Case(lambda: [row | {"wait_ms": -40} for row in _history()], _no_pair),
     "identical pairs": Case(_identical, _no_pair),
-    "300 functions, 280 ran once": Case(_rare, _is_rare),
+    "300 functions, 280 ran once": Case(_rare, _no_pair),
     "a clock decades ahead": Case(lambda: [*_history(), _run_in_2099()], _no_pair),
     "a run": Case(lambda: _history(functions=1, runs=1), warning="only one function"),
 }
@@ -202,6 +202,7 @@ def _read_csv(capsys: pytest.CaptureFixture[str], *command: str) -> list[dict[st
     return list(csv.DictReader(io.StringIO(_run(capsys, *command, "-o", "csv")[0])))
 
 
+@pytest.mark.extended_cases
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_unsupported_estimates_are_unknown(name: str, home: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -220,6 +221,8 @@ def test_unsupported_estimates_are_unknown(name: str, home: Path, capsys: pytest
         else:
             # Nothing interferes in these histories.
             assert not pair["probability"] or float(pair["probability"]) < 0.9, pair
+        if _is_rare(pair["victim"], pair["aggressor"]):
+            assert (pair["status"], pair["verdict"]) in (("predicted", "unknown"), ("unknown", "unknown")), pair
     if len(functions) > 1:
         [explanation] = json.loads(_run(capsys, "interference", "ns/f0", "ns/f1", "-o", "json")[0])
         assert case.missing in " ".join(explanation["missing"]), explanation["missing"]

@@ -14,9 +14,9 @@ import typer
 from colocation_advisor.cli import main
 from colocation_advisor.cli.help_examples import EXAMPLES, walk_commands
 from colocation_advisor.cli.main import create_app
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.registry.snapshot_file import write_snapshot
-from tests.support.sample_findings import build_snapshot
+from tests.support.services.sample_findings import build_snapshot
 
 COMMANDS = dict(walk_commands(typer.main.get_command(create_app())))
 

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from colocation_advisor.cli import main
-from tests.support.intents import GROUP, allocatable, example_documents, label, meta
+from tests.support.requirements.intents import GROUP, allocatable, example_documents, label, meta
 
 PATH = "projects/p1/composite-apps/ca1/v1/deployment-intent-groups/dig1"
 

@@ -11,16 +11,16 @@ import pyarrow as pa
 import pytest
 
 from colocation_advisor.cli import main
-from featurestore.store import queries
-from featurestore.store.database import Store
-from featurestore.store.ingest import ingest
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import queries
+from featurestore.store.writes.ingest import ingest
 from interference.registry import models, snapshot_file
 from interference.registry.models import Model
 from interference.training.engines.output_tables import table_schema
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
-from tests.support.history import BEGIN, ingest_rows
-from tests.support.pod_windows import simulate_windows
+from tests.support.functions.history import BEGIN, ingest_rows
+from tests.support.services.pod_windows import simulate_windows
 
 pytestmark = pytest.mark.slow
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from colocation_advisor.cli.main import main
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from jobs.config import load_settings
 from jobs.release_input import read_release
 from pipeline.errors import BadInput

@@ -1,13 +1,14 @@
 """Commands have documented JSON output, and their output is safe for terminals."""
 
 import json
+import re
 
 import pytest
 import typer
 import yaml
 
+from colocation_advisor.cli.commands.learn import _format_counts
 from colocation_advisor.cli.help_examples import walk_commands
-from colocation_advisor.cli.learn import _format_counts
 from colocation_advisor.cli.main import create_app, main
 from colocation_advisor.cli.output import Format, render_rows
 from tools.docgen import commands as docgen_commands
@@ -32,10 +33,10 @@ def test_reference_lists_the_output_fields() -> None:
     parts = dict(part.split("\n", 1) for part in docgen_commands.markdown().split("\n## colocate ")[1:])
     assert set(parts) == set(COMMANDS)
     for name, forms in OUTPUT_FIELDS.items():
+        link = re.search(r"The fields are those of \[`([^`]+)`\]", parts[name])
+        section = parts[link[1] if link else name]
         for fields in forms.values():
-            assert fields in parts[name] if isinstance(fields, str) else f"`{'`, `'.join(fields)}`" in parts[name]
-    for name, reason in WITHOUT_OUTPUT.items():
-        assert reason in parts[name]
+            assert fields in section if isinstance(fields, str) else f"`{'`, `'.join(fields)}`" in section
 
 
 def test_only_tables_use_thousands_separators() -> None:

@@ -11,8 +11,8 @@ import yaml
 
 from colocation_advisor.cli import main
 from interference.registry import snapshot_file
-from tests.support.renderers import find_program
-from tests.support.scenarios import Scenario, node
+from testbed.fakes.scenarios import Scenario, node
+from testbed.programs.renderers import find_program
 from tests.support.scheduler_oracle import PREFERRED, REQUIRED
 
 HOST, HOG = "kubernetes.io/hostname", "data/deployment/hog"

@@ -12,8 +12,8 @@ import yaml
 
 from colocation_advisor.cli import main
 from interference.registry import snapshot_file
+from testbed.fakes.scenarios import Scenario, node
 from tests.support.pod_validation import assert_valid_pod
-from tests.support.scenarios import Scenario, node
 from tests.support.scheduler_oracle import PREFERRED, REQUIRED
 
 #: For each pod in a file, the cause for skipping it, or "".

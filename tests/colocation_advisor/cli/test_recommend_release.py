@@ -18,7 +18,7 @@ from colocation_advisor.scanner.release_cluster import scan_cluster
 from jobs.manifest_fields import FIELDS_BY_KIND
 from jobs.release_input import parse_release, read_release
 from pipeline.errors import BadInput
-from tests.support.plan_clusters import WEB, build_nodes, container, list_by_path, workload
+from testbed.fakes.plan_clusters import WEB, build_nodes, container, list_by_path, workload
 
 SECRET = "apiVersion: v1\nkind: Secret\nmetadata: {name: login}\nstringData: {password: hunter2}\n"
 

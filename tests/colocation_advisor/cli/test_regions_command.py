@@ -11,9 +11,9 @@ from colocation_advisor.cli import main
 from jobs.streams.regions import kubernetes_resources
 from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
-from tests.support.kube_api import KubeApi, serving
-from tests.support.region_jobs import JobFixture, free_udp_port, wait_for
-from tests.support.region_operators import ThreadOperator
+from testbed.fakes.kube_api import KubeApi, serving
+from testbed.fakes.region_jobs import JobFixture, free_udp_port, wait_for
+from testbed.fakes.region_operators import ThreadOperator
 
 PERIODIC = {"regionIndex": 0, "trigger": "periodic", "period": 5, "pesInRegion": [0, 1]}
 DRIVEN = {

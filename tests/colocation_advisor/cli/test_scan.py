@@ -17,10 +17,10 @@ import yaml
 
 from colocation_advisor.cli import main
 from pipeline.times import parse_time
-from tests.support import kube_server, plan_clusters
-from tests.support.http_server import ReceivedRequest, Reply, serve_http
-from tests.support.ports import free_port
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from testbed.fakes import kube_server, plan_clusters
+from testbed.fakes.http_server import ReceivedRequest, Reply, serve_http
+from testbed.programs.ports import free_port
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
 
 pytestmark = [pytest.mark.slow, needs_prometheus]
 
@@ -162,6 +162,7 @@ def test_explains_why_one_service_was_slow(scan: Scan) -> None:
     assert scan("complete", "--since", END.isoformat()).code == 2
 
 
+@pytest.mark.extended
 def test_a_question_after_a_scan_gives_the_same_answer_without_an_analysis(
     scan: Scan, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -189,6 +190,7 @@ def test_writes_the_report_and_explains_missing_patches(scan: Scan, tmp_path: Pa
     assert all(f'<path class="{line}" d="M' in html for line in ("together", "elsewhere", "usage"))
 
 
+@pytest.mark.extended
 def test_baseline_checks_earlier_findings_and_fails_only_on_new_ones(scan: Scan, tmp_path: Path) -> None:
     before = scan("complete", "-o", "json", "--fail-on-new", until=END - timedelta(minutes=40))
     assert before.code == 1
@@ -201,6 +203,7 @@ def test_baseline_checks_earlier_findings_and_fails_only_on_new_ones(scan: Scan,
     assert (result.code, "cluster with other nodes" in result.err) == (2, True)
 
 
+@pytest.mark.extended
 def test_the_printed_annotation_accepts_a_finding(scan: Scan, tmp_path: Path) -> None:
     def run(annotations: dict[str, str]) -> Result:
         web = plan_clusters.workload(WEB, ["n1", "n2"])
@@ -215,6 +218,7 @@ def test_the_printed_annotation_accepts_a_finding(scan: Scan, tmp_path: Path) ->
     assert (accepted.code, "batch/hog" in accepted.out, "accepted" in accepted.out) == (0, True, True)
 
 
+@pytest.mark.extended
 def test_namespace_selects_victims_but_not_aggressors(scan: Scan) -> None:
     report = scan_json(scan, "complete", "--namespace", "shop")
     assert ([finding["aggressor"] for finding in report["findings"]], report["not_assessed"]) == ([HOG], [])
@@ -234,6 +238,7 @@ def test_short_history_without_findings_says_so_at_the_top(scan: Scan) -> None:
     assert "history is too short" in " ".join(scope.split())
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize(
     ("case", "action", "note"),
     [("one-node", "dedicate_nodes", "one node"), ("one-replica", "separate", "metrics of calls"),

@@ -16,13 +16,13 @@ import pytest
 import yaml
 
 from colocation_advisor.cli import main
-from featurestore.store.database import Store
-from featurestore.store.ingest import ingest
+from featurestore.store.engine.database import Store
+from featurestore.store.writes.ingest import ingest
 from jobs.config import Settings, StoreSettings
 from jobs.history import learn
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
-from tests.support.history import BEGIN, simulate_history
+from tests.support.functions.history import BEGIN, simulate_history
 
 NOW = BEGIN + dt.timedelta(hours=12)
 
@@ -137,10 +137,10 @@ def test_reverse_direction_matches_its_own_explanation(config, capsys):
     assert {name: forward["other_direction"][name] for name in columns} == {name: reverse[name] for name in columns}
 
 
-def test_unknown_pair_states_the_data_needed(config, capsys):
+def test_predicted_pair_states_the_data_needed(config, capsys):
     file, _ = config
     pairs = json.loads(run_command(capsys, file, "interference", "-o", "json"))
-    unknown = next(row for row in pairs if row["status"] == "unknown")
+    unknown = next(row for row in pairs if row["status"] == "predicted")
     text = " ".join(run_command(capsys, file, "interference", unknown["victim"], unknown["aggressor"]).split())
     assert f"it is not known whether {unknown['aggressor']} slows down {unknown['victim']}" in text
     assert f"about {math.ceil(30 - unknown['effective_overlaps'])} more runs side by side" in text
@@ -181,8 +181,8 @@ def test_csv_has_stable_columns_and_strongest_pair_first(config, capsys):
     text = run_command(capsys, file, "interference", "-o", "csv")
     assert next(csv.reader(io.StringIO(text))) == COLUMNS
     rows = list(csv.DictReader(io.StringIO(text)))
-    slowdowns = [float(row["slowdown"]) for row in rows if row["slowdown"]]
-    assert slowdowns == sorted(slowdowns, reverse=True)
+    order = [(row["status"] == "observed", float(row["slowdown"])) for row in rows if row["slowdown"]]
+    assert order == sorted(order, reverse=True)
     assert rows[0]["victim"] == "guest/f0"
     forward = run_command(capsys, file, "interference", "guest/f0", "guest/f1", "-o", "csv")
     assert list(csv.DictReader(io.StringIO(forward))) == [
@@ -251,7 +251,7 @@ def test_findings_and_workloads_agree_on_what_was_checked(history, tmp_path, cap
     ("options", "column", "value"),
     [
         (["guest/f2"], "victim", "guest/f2"),
-        (["--status", "unknown"], "status", "unknown"),
+        (["--status", "predicted"], "status", "predicted"),
         (["--cluster", "c1"], "cluster", "c1"),
     ],
 )
@@ -279,7 +279,8 @@ def test_wide_inserts_columns_before_the_last_two(config, capsys):
     usual = next(csv.reader(io.StringIO(run_command(capsys, file, "workloads", "--functions", "-o", "csv"))))
     assert usual == [
         "function", "dominant", "cpu", "memory", "network", "disk", "source", "activations", "p50_ms", "p95_ms",
-        "interference_class", "class_source", "declared_otherwise", "cluster",
+        "interference_class", "class_source", "class_basis", "version", "earlier_class", "declared_otherwise",
+        "cluster",
     ]  # fmt: skip
     wide = next(csv.reader(io.StringIO(run_command(capsys, file, "workloads", "--functions", "--wide", "-o", "csv"))))
     classes = {

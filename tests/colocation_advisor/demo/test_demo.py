@@ -13,7 +13,7 @@ import yaml
 from scipy import stats
 
 from colocation_advisor.cli import main
-from colocation_advisor.demo import generated_functions, output, replay_environment, run, service_scan
+from colocation_advisor.demo import first_day, output, replay_environment, run, service_scan
 from colocation_advisor.demo import recording as demo_recording
 from colocation_advisor.demo.results import (
     DemoResult,
@@ -61,7 +61,7 @@ def demo_run() -> DemoRun:
         patch.setattr(service_scan, "scan_recording", remember(service_scan.scan_recording))
         patch.setattr(run, "run_pipeline", remember(run.run_pipeline))
         assert main(["demo"]) == 0
-    before, result, after = results
+    result, before, after = results
     return DemoRun(stdout.getvalue(), [before, after], result)
 
 
@@ -70,22 +70,42 @@ def result(demo_run: DemoRun) -> DemoResult:
     return demo_run.result
 
 
-def test_output_shows_every_part_in_90_lines(demo_run: DemoRun) -> None:
-    text, _, result = demo_run
+@pytest.fixture(scope="module")
+def verbose_output(demo_run: DemoRun) -> str:
+    """Print the same results with ``--verbose``."""
+    scans = iter(demo_run.scans)
+
+    def repeat_pipeline(recording: Any, settings: Any, shift: Any, on_collected: Callable[..., None]) -> DemoResult:
+        on_collected(demo_run.result.collection)
+        return demo_run.result
+
+    with pytest.MonkeyPatch.context() as patch, redirect_stdout(io.StringIO()) as stdout:
+        patch.setenv("COLUMNS", "100")
+        patch.setattr(service_scan, "scan_recording", lambda _: next(scans))
+        patch.setattr(run, "run_pipeline", repeat_pipeline)
+        assert main(["demo", "--verbose"]) == 0
+    return stdout.getvalue()
+
+
+def test_output_has_60_lines_and_begins_with_one_screen_of_the_pipeline(demo_run: DemoRun) -> None:
+    text = demo_run.output
     lines = text.splitlines()
-    assert len(lines) <= 90
+    assert len(lines) <= 60
     assert max(map(len, lines)) <= 100
-    sources = re.findall(r"^\d+\. .*\((recorded|generated)", text, re.MULTILINE)
-    assert sources == ["recorded", "generated", *3 * ["recorded"], *4 * ["generated"], *2 * ["recorded"]]
-    assert f"Best node:   {result.recommendation.nodes[0].name}" in text
-    assert re.search(r"Patch: +avoid the pods of .*shop/transcode", text)
-    assert "fwall fits on the cluster edge, with its optional nvidia.com/gpu 1" in text
-    assert re.search(r"PE 1: .*with PE 0; apart from PE 2", text)
-    assert set(re.findall(r"data-web-\d on (ssd-.), logs-web-\d on \1", text)) == {
-        "ssd-a",
-        "ssd-c",
-    }  # ssd-b is too full.
-    assert "processing > draining > processing > unhealthy > resetting > processing" in text
+    assert re.findall(r"^(\d+)\. ", text, re.MULTILINE) == list("123456789")
+    pipeline = text.partition("\n6. ")[0]
+    assert len(pipeline.splitlines()) <= 25
+    story = (
+        f"{len(demo_run.result.recording.activations):,} runs",
+        "neutral: shop/archive",
+        "predicted from",
+        "Avoid the pods of [^;]*shop/transcode",
+        "fwall fits on the cluster edge, with its optional nvidia.com/gpu 1",
+        "PE 1: .*with PE 0; apart from PE 2",
+        "data-web-0 on ssd-a",
+        "processing > draining > processing > unhealthy > resetting > processing",
+    )
+    assert re.search(".*".join(story), pipeline, re.DOTALL)
 
 
 def test_output_follows_the_calls_to_the_culprit_and_warns_of_the_release(demo_run: DemoRun) -> None:
@@ -94,11 +114,16 @@ def test_output_follows_the_calls_to_the_culprit_and_warns_of_the_release(demo_r
     assert re.search("Risky: shop/cache .* node-1 .*batch/importer", text)
 
 
-def test_the_readme_quotes_the_output(demo_run: DemoRun, repository: Path) -> None:
-    quotes = re.findall(r"```text\n(.*?)```", (repository / "README.md").read_text(encoding="utf-8"), re.DOTALL)
-    parts = [" ".join(part.split()) for quote in quotes for part in quote.split("...")]
-    assert parts
-    assert [part for part in parts if part not in " ".join(demo_run.output.split())] == []
+def test_the_readme_quotes_the_output(demo_run: DemoRun, verbose_output: str, repository: Path) -> None:
+    def list_missing(quote: str, output: str) -> list[str]:
+        parts = [" ".join(part.split()) for part in quote.split("...")]
+        return [part for part in parts if part not in " ".join(output.split())]
+
+    readme = (repository / "README.md").read_text(encoding="utf-8")
+    first, *others = re.findall(r"```text\n(.*?)```", readme, re.DOTALL)
+    assert first.splitlines()[0] == demo_run.output.splitlines()[0]
+    assert list_missing(first, demo_run.output) == []
+    assert list_missing("...".join(others), verbose_output) == []
 
 
 def test_the_readme_quotes_the_affinity(result: DemoResult, repository: Path) -> None:
@@ -111,34 +136,23 @@ def test_the_readme_quotes_the_affinity(result: DemoResult, repository: Path) ->
     assert [each for each in list_expressions(yaml.safe_load(quote)) if each not in actual] == []
 
 
-def test_output_goes_from_harm_to_a_proven_fix(demo_run: DemoRun) -> None:
-    text = demo_run.output
-    assert re.search("CRITICAL +batch/importer.*killed once.*Fix: Request memory", " ".join(text.splitlines()[:24]))
-    assert " ".join(text.splitlines()[-24:]).count("SOLVED") == 2
-    assert re.search("Fix: .*2304Mi.*=2304Mi", text, re.DOTALL)
-    for amount in ("3584Mi", "250m"):  # The plan, the applied command and the receipt agree.
-        assert re.search(f"Fix: .*{amount}.*={amount}.*Proof: .*{amount}", text, re.DOTALL)
+def test_output_goes_from_harm_to_a_proven_fix(demo_run: DemoRun, verbose_output: str) -> None:
+    text = " ".join(demo_run.output.split())
+    assert re.search("CRITICAL .*batch/importer.*Fix: Request memory.*2 solved", text)
     # The recorder measured 8.14 % and -0.67 %.
-    assert "0 kills, and a slowdown of +8 % for platform/query and -1 % for platform/web" in " ".join(text.split())
+    assert "0 kills, and a slowdown of +8 % for platform/query and -1 % for platform/web" in text
+    assert verbose_output.count("SOLVED") == 2
+    assert re.search("Fix: .*2304Mi.*=2304Mi", verbose_output, re.DOTALL)
+    for amount in ("3584Mi", "250m"):  # The plan, the applied command and the receipt agree.
+        assert re.search(f"Fix: .*{amount}.*={amount}.*Proof: .*{amount}", verbose_output, re.DOTALL)
 
 
-def test_verbose_output_adds_the_details(
-    demo_run: DemoRun, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    scans = iter(demo_run.scans)
-    monkeypatch.setattr(service_scan, "scan_recording", lambda _: next(scans))
-    monkeypatch.setattr(run, "run_pipeline", lambda *_: demo_run.result)
-    assert main(["demo", "--verbose"]) == 0
-    text = capsys.readouterr().out
-    sections = (
-        "Recorded on",
-        "Collected data",
-        "Function profiles",
-        "podAntiAffinity",
-        "Reasons:",
-    )
-    positions = [text.index(section) for section in (*sections, "Affinity for")]
+def test_verbose_output_adds_the_details(verbose_output: str) -> None:
+    sections = ("Recorded on", "Collected data", "Function profiles", "4. Place", "podAntiAffinity", "Reasons:")
+    positions = [verbose_output.index(section) for section in sections]
     assert positions == sorted(positions)
+    drives = re.findall(r"data-web-\d on (ssd-.), logs-web-\d on \1", verbose_output)
+    assert drives == ["ssd-a", "ssd-c"]  # ssd-b is too full.
 
 
 def test_suggested_command_can_be_found_by_the_shell(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -224,19 +238,18 @@ def test_only_functions_that_compute_have_a_dominant_resource(result: DemoResult
     assert {row["disk"] for row in measured.values()} == {""}, "the recording has no disk series"
 
 
-def test_the_classifier_finds_the_rare_encoders_as_the_tutorial_says(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    generated_functions.write_load(tmp_path)
-    monkeypatch.chdir(tmp_path)
-    for kind in ("activations", "profiles"):
-        assert main(["import", kind, f"{kind}.csv", "--cluster", "generated"]) == 0
-    assert main(["learn"]) == 0
-    assert "93 % for noisy" in " ".join(capsys.readouterr().out.split())
-    assert main(["workloads", "--class", "noisy"]) == 0
-    assert re.findall(r"generated/(\w+)-\d+ +noisy \(predicted", capsys.readouterr().out) == 19 * ["encoder"]
+def test_the_rare_programs_get_the_classes_that_were_measured_afterwards() -> None:
+    functions = first_day.predict_rare_functions()
+    assert len(functions) == 8
+    for profile, caused, suffered in functions:
+        assert profile["class_source"] == "predicted"
+        assert (profile["interference_class"] in ("sensitive", "both")) == (suffered > 0.05)
+        if abs(caused - 0.05) > 0.03:
+            assert (profile["interference_class"] in ("noisy", "both")) == (caused > 0.05)
+    assert re.fullmatch(r"predicted from [\d.]+ cores? in 1 run", functions[0].profile["class_basis"])
 
 
+@pytest.mark.extended
 def test_results_follow_swapped_names(tmp_path_factory: pytest.TempPathFactory) -> None:
     result = _run(tmp_path_factory.mktemp("original"))
     swapped = _run(tmp_path_factory.mktemp("swapped"), _SWAP)

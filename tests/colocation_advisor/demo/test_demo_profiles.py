@@ -8,11 +8,12 @@ from colocation_advisor.demo import replay_environment, run
 from colocation_advisor.demo.recording import load_recording
 from featurestore.arrow_conversion import to_frame
 from jobs import config
-from tests.support.locations import NINE_FUNCTIONS
+from testbed.locations import NINE_FUNCTIONS
 
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.extended
 def test_profiles_agree_with_the_direct_measurements(tmp_path):
     recording = load_recording(directory=NINE_FUNCTIONS)
     with replay_environment.replay(recording, tmp_path) as settings:

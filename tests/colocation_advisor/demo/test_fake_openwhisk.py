@@ -7,8 +7,8 @@ from urllib.parse import parse_qsl, urlsplit
 import httpx
 import pytest
 
-from tests.support.activations import activation
-from tests.support.faulty_openwhisk import FakeOpenWhisk
+from testbed.fakes.faulty_openwhisk import FakeOpenWhisk
+from tests.support.functions.activations import activation
 
 KEYS = {"guest": "user:secret", "other": "someone:else"}
 PATH = "/api/v1/namespaces/_/activations"

@@ -16,8 +16,8 @@ from colocation_advisor.demo import replay_environment
 from jobs import config
 from jobs.history import collect
 from pipeline.errors import BadInput
-from tests.support.locations import NINE_FUNCTIONS
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from testbed.locations import NINE_FUNCTIONS
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
 from tools.recorder import prometheus_responses
 
 
@@ -74,7 +74,7 @@ def test_each_activation_ran_inside_one_pod_of_its_function(recording: demo_reco
         assert len(enclosing) == 1, record
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_collection_stores_exactly_the_recorded_data(recording: demo_recording.Recording, tmp_path: Path) -> None:
     now = replay_environment.collection_time(recording)
     with replay_environment.replay(recording, tmp_path) as settings:
@@ -110,6 +110,7 @@ def test_collection_stores_exactly_the_recorded_data(recording: demo_recording.R
     assert counts == [(len(recording.pods),), (5,)]
 
 
+@pytest.mark.extended
 @needs_prometheus
 @pytest.mark.prometheus
 @pytest.mark.parametrize("directory", [NINE_FUNCTIONS, demo_recording.DIRECTORY], ids=["nine", "demo"])

@@ -10,9 +10,9 @@ import pytest
 from colocation_advisor import scan
 from colocation_advisor.demo import service_scan
 from colocation_advisor.demo.service_scan import ServiceRecording
-from colocation_advisor.report.terminal import render_summary
+from colocation_advisor.report.render.terminal import render_summary
 from colocation_advisor.scanner.result import ScanResult
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
 from tools.service_recorder import prometheus_data
 
 pytestmark = pytest.mark.slow
@@ -65,9 +65,10 @@ def test_summary_fits_50_lines(
     assert len(text.splitlines()) < 50
     aggressors = {finding.aggressor.rpartition("/")[2] for finding in result.findings.findings}
     assert {name for name in aggressors if name not in text} <= omitted
-    assert "4 problems" in text
+    assert "5 problems" in text
 
 
+@pytest.mark.extended
 @needs_prometheus
 @pytest.mark.prometheus
 def test_notebook_gets_the_same_findings_from_a_real_prometheus(

@@ -11,9 +11,9 @@ from colocation_advisor.doctor.alert_checks import RECORDED_SERIES, check_alerts
 from colocation_advisor.doctor.check_result import CheckResult
 from jobs.config import PrometheusSettings
 from pipeline.clients.prometheus import PrometheusClient
-from tests.support.http_server import ReceivedRequest, Reply, serve_http
-from tests.support.locations import REPOSITORY
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from testbed.fakes.http_server import ReceivedRequest, Reply, serve_http
+from testbed.locations import REPOSITORY
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
 
 RULES = REPOSITORY / "deploy/chart/files/rules.yaml"
 

@@ -11,14 +11,14 @@ import pytest
 from duckdb import DuckDBPyConnection
 
 from colocation_advisor.doctor import check_runner
-from featurestore.store import queries
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import queries
 from interference.registry import snapshot_file
 from jobs.config import ClusterSettings, ReplicaSettings, Settings
 from jobs.history import importing
 from pipeline.errors import CorruptFileError
-from tests.support.history import ingest_history, simulate_history
-from tests.support.snapshots import snapshot
+from testbed.fakes.snapshots import snapshot
+from tests.support.functions.history import ingest_history, simulate_history
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 

@@ -11,9 +11,9 @@ from colocation_advisor.doctor.check_result import CheckResult
 from jobs.config import ReplicaSettings, Settings, load_settings
 from jobs.runtime import digest_headers
 from pipeline.errors import BadInput
+from testbed.fakes.http_server import ReceivedRequest, Reply, serve_http
+from testbed.programs.certificate import make_certificate
 from tests.colocation_advisor.doctor.test_check_runner import NOW
-from tests.support.certificate import make_certificate
-from tests.support.http_server import ReceivedRequest, Reply, serve_http
 
 
 def check_writer(settings: Settings) -> list[CheckResult]:

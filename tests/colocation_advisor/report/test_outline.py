@@ -6,14 +6,15 @@ import pytest
 from msgspec.structs import replace
 
 from colocation_advisor.report.blocks import Item, ProblemCard
-from colocation_advisor.report.html import render_report
-from colocation_advisor.report.markdown import render_markdown
 from colocation_advisor.report.outline import outline_edits
 from colocation_advisor.report.plan_outline import Detail, outline_action
-from colocation_advisor.report.terminal import render_details, render_summary
-from featurestore.records.finding_parts import Action, BaselineCheck, Change, Edit, SideEffect
+from colocation_advisor.report.render.html import render_report
+from colocation_advisor.report.render.markdown import render_markdown
+from colocation_advisor.report.render.terminal import render_details, render_summary
+from featurestore.records.actions import Action, Change, Edit
+from featurestore.records.baseline import BaselineCheck, SideEffect
 from featurestore.records.findings import Findings, Neighbours, NotAssessed
-from tests.support.sample_findings import UNTIL
+from tests.support.services.sample_findings import UNTIL
 
 ACTION = Action(
     rank=1,

@@ -11,31 +11,20 @@ from msgspec.structs import replace
 from rich.text import Text
 
 from colocation_advisor.report.blocks import Item
-from colocation_advisor.report.html import render_report
 from colocation_advisor.report.incidents import outline_incidents, tell_incident
-from colocation_advisor.report.markdown import render_markdown
 from colocation_advisor.report.plan_outline import format_gain, outline_action_page
 from colocation_advisor.report.problems import describe_result, outline_problems
-from colocation_advisor.report.terminal import render_summary
+from colocation_advisor.report.render.html import render_report
+from colocation_advisor.report.render.markdown import render_markdown
+from colocation_advisor.report.render.terminal import render_summary
 from diagnosis.findings.ranking import Evidence, build_findings
 from diagnosis.incidents.history.loss import tabulate_loss
 from diagnosis.problems.grouping import add_problems, list_problems
 from diagnosis.problems.published import judge_evidence
 from diagnosis.problems.titles import name_cause
+from featurestore.records.actions import Action, ActionKind, Change, ComparedOption, Edit
 from featurestore.records.causes import Cause, IncidentCause
-from featurestore.records.finding_parts import (
-    Action,
-    ActionKind,
-    Change,
-    ComparedOption,
-    Contention,
-    ContentionKind,
-    Edit,
-    FindingState,
-    Harm,
-    Severity,
-    WorstTimes,
-)
+from featurestore.records.finding_parts import Contention, ContentionKind, FindingState, Harm, Severity, WorstTimes
 from featurestore.records.findings import (
     CpuLimit,
     Dependency,
@@ -62,8 +51,8 @@ from featurestore.schemas import NODE_CAUSES
 from pipeline.records import Period
 from pipeline.times import format_time
 from remedies.plan import add_plan
-from tests.support.sample_findings import UNTIL
-from tests.support.sample_incidents import build_kill
+from tests.support.services.sample_findings import UNTIL
+from tests.support.services.sample_incidents import build_kill
 
 KILL = NoisyNeighbour(
     victim="db", aggressor="leak", resource="memory", harm=Harm(kills=2), severity=Severity.CRITICAL
@@ -176,8 +165,8 @@ def test_an_action_begins_with_its_change_and_risk_and_folds_the_rest() -> None:
     main, notes, compared, undo = outline_action_page(action, {}, 1)
     edits, risk, commands, _ = main.blocks
     assert edits.rows == [
-        ("1", "db", "memory request", "none", "2Gi"),
-        ("1", "leak", "memory request", "64Mi", "3Gi"),
+        ["db", "memory request", "none", "2Gi"],
+        ["leak", "memory request", "64Mi", "3Gi"],
     ]
     assert (risk.text, commands.lines) == ("It may stall.", ["kubectl a &&", "kubectl b"])
     assert [section.is_collapsed for section in (main, notes, compared, undo)] == [False, True, True, True]
@@ -226,8 +215,8 @@ def test_a_warning_for_slow_requests_is_not_called_info() -> None:
     times = WorstTimes(seconds=60, latency_s=None, remark="only info, because its latency did not rise")
     harm = Harm(request_s=0, wait_s=3)
     pair = replace(SLOW, harm=harm, impact=0.5, worst_times=times, slow_request_shares=(0.001, 0.016))
-    [problem] = report(findings=[pair]).problems
-    assert problem.title.endswith("(a warning, because slow requests rose: 0.1 → 1.6 %).")
+    [card] = outline_problems(report(findings=[pair]), {})
+    assert card.consequence == "This is a warning, because slow requests rose: 0.1 → 1.6 %."
 
 
 def test_calls_to_one_callee_name_their_cause() -> None:
@@ -315,7 +304,7 @@ def test_a_slow_replica_names_the_suspect_of_its_incident() -> None:
     row = {"cause": "slow_replica", "node": "n1", "victims": ["web"], "periods": [], "detail": "", "slowdown": 9.0}
     findings = build_findings(Evidence(incidents=[incident], node_causes=pa.Table.from_pylist([row], NODE_CAUSES)))
     [problem] = add_problems(findings).problems
-    assert "slower on n1 than elsewhere (suspect: backfill)" in problem.title
+    assert "slower on n1 than elsewhere, and backfill is a suspect" in problem.title
     assert add_plan(findings).plan[0].title == "Check whether backfill slows down web on n1."
 
 

@@ -7,12 +7,13 @@ from msgspec.structs import replace
 from rich.text import Text
 
 from colocation_advisor.report.blocks import Outline, Section, Table
-from colocation_advisor.report.terminal import render_details, render_outline, render_summary
+from colocation_advisor.report.render.terminal import render_details, render_outline, render_summary
 from diagnosis.problems.grouping import add_problems
 from diagnosis.problems.published import read_findings
-from featurestore.records.finding_parts import Account, Action, Change, Harm, LostTime
+from featurestore.records.actions import Action, Change
+from featurestore.records.finding_parts import Account, Harm, LostTime
 from featurestore.records.findings import Findings, Neighbours, NoisyNeighbour, OwnLoad
-from tests.support.sample_findings import build_snapshot
+from tests.support.services.sample_findings import build_snapshot
 
 
 def test_row_shows_slowdown_interval_latency_and_cost() -> None:

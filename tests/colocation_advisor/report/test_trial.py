@@ -5,11 +5,11 @@ from datetime import timedelta
 
 import pytest
 
-from colocation_advisor.report.plots import render_gain_plot
-from colocation_advisor.report.trial import format_trial_status
-from colocation_advisor.report.trial_html import render_trials
+from colocation_advisor.report.render.plots import render_gain_plot
+from colocation_advisor.report.trials.trial import format_trial_status
+from colocation_advisor.report.trials.trial_html import render_trials
 from featurestore.records.trials import GainPoint, Interval, TrialResult, TrialStatus
-from tests.support.sample_trials import NOW, halted_status, sample_result, sample_status
+from tests.support.services.sample_trials import NOW, halted_status, sample_result, sample_status
 
 Render = Callable[[TrialStatus], str]
 

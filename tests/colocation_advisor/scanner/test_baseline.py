@@ -11,7 +11,7 @@ import pytest
 from colocation_advisor.demo.fix_story import load_fix_story
 from colocation_advisor.demo.service_scan import scan_recording, serve_recording
 from colocation_advisor.scanner.analysis import run_scan
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
 from tools.service_recorder.prometheus_data import HISTORY_FILE
 
 pytestmark = pytest.mark.slow
@@ -34,6 +34,7 @@ def test_proves_a_fix_if_the_baseline_saw_only_incidents(baseline: Path) -> None
     assert [outcome.verdict for outcome in after.baseline.outcomes] == ["fixed"] * 3
 
 
+@pytest.mark.extended
 @needs_prometheus
 @pytest.mark.prometheus
 def test_slowdown_is_still_there_until_its_own_fix(baseline: Path, tmp_path: Path) -> None:

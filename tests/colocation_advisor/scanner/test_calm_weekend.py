@@ -7,13 +7,14 @@ import numpy as np
 import pytest
 
 from colocation_advisor import scan
-from tests.support.openmetrics import MetricHistory
-from tests.support.prometheus import needs_prometheus, start_prometheus
-from tests.support.small_cluster import CPU, HTTP, START
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from tests.support.services.openmetrics import MetricHistory
+from tests.support.services.small_cluster import CPU, HTTP, START
 
 pytestmark = [pytest.mark.slow, needs_prometheus]
 
 
+@pytest.mark.extended
 def test_a_calm_weekend_does_not_clear_the_aggressor_of_the_week(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -12,7 +12,7 @@ import yaml
 from colocation_advisor.cli import main
 from colocation_advisor.scanner.helm import load_charts
 from colocation_advisor.scanner.output_files import write_patches
-from featurestore.records.finding_parts import Action
+from featurestore.records.actions import Action
 from featurestore.records.findings import Findings
 from pipeline.errors import BadInput
 from remedies.delivery.helm_values import ANNOTATIONS, Setting
@@ -20,10 +20,10 @@ from remedies.model.cluster import Cluster
 from remedies.model.scores import PREFERRED
 from remedies.plan import add_plan
 from remedies.state import Blocked
-from tests.support.assessments import list_incident_findings
-from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, edited, workload
-from tests.support.renderers import find_program
-from tests.support.sample_incidents import build_kill
+from testbed.fakes.plan_clusters import HOG, WEB, build_cluster, build_findings, edited, workload
+from testbed.programs.renderers import find_program
+from tests.support.services.assessments import list_incident_findings
+from tests.support.services.sample_incidents import build_kill
 
 pytestmark = pytest.mark.slow
 

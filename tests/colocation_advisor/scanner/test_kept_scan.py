@@ -16,8 +16,8 @@ from colocation_advisor.scanner.options import ScanSettings
 from colocation_advisor.scanner.question import answer_from_kept_scan
 from colocation_advisor.scanner.release_cluster import read_recent_scan
 from pipeline.errors import BadInput
-from tests.support.prometheus import needs_prometheus, start_prometheus
-from tests.support.service_metrics import END, START, write_history
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from tests.support.services.service_metrics import END, START, write_history
 
 pytestmark = [pytest.mark.slow, needs_prometheus]
 
@@ -70,6 +70,7 @@ def test_a_scan_that_left_out_older_data_is_not_used(options: ScanSettings, tmp_
     assert read_recent_scan(replace(short, since=None, until=None), END, pytest.fail) is None
 
 
+@pytest.mark.extended
 def test_a_question_keeps_its_result_and_leaves_that_of_the_scan(options: ScanSettings) -> None:
     question = build_question(options, since=START + 5 * MINUTE, until=START + 20 * MINUTE)
     run_scan(question)
@@ -77,6 +78,7 @@ def test_a_question_keeps_its_result_and_leaves_that_of_the_scan(options: ScanSe
     assert len(list(Path(options.cache_directory or "").glob("*/*.record"))) == 2
 
 
+@pytest.mark.extended
 def test_a_scan_replaces_the_result(options: ScanSettings) -> None:
     run_scan(replace(options, until=END - 5 * MINUTE))
     assert not is_answered(options)
@@ -141,6 +143,7 @@ def test_a_damaged_scan_is_not_used(options: ScanSettings, tmp_path: Path, patte
     assert not is_answered(options)
 
 
+@pytest.mark.extended
 def test_concurrent_scans_and_questions_get_their_own_results(options: ScanSettings) -> None:
     question = build_question(options, until=END - 5 * MINUTE)
     alone = answer_from_kept_scan(question)

@@ -11,13 +11,13 @@ from colocation_advisor.scanner.result import ScanResult
 from diagnosis.problems.grouping import add_problems
 from featurestore.records.findings import Findings, OwnLoad
 from remedies.plan import add_plan
-from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, container, edited, find_hog, workload
+from testbed.fakes.plan_clusters import HOG, WEB, build_cluster, build_findings, container, edited, find_hog, workload
 
 
 def read_header(path: Path) -> str:
-    """Return the comments of a file as one line."""
+    """Return the comments of a file as one line, without the checksum."""
     comments = [line[1:] for line in path.read_text().splitlines() if line.startswith("#")]
-    return " ".join(" ".join(comments).split())
+    return " ".join(" ".join(comments[:-1]).split())
 
 
 def write(findings: Findings, directory: Path) -> int:

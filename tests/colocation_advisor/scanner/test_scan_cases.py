@@ -21,8 +21,8 @@ import msgspec
 import numpy as np
 import pytest
 
-from colocation_advisor.report.html import render_report
-from colocation_advisor.report.terminal import render_details
+from colocation_advisor.report.render.html import render_report
+from colocation_advisor.report.render.terminal import render_details
 from colocation_advisor.scanner import history as scan_history
 from colocation_advisor.scanner.analysis import run_scan
 from colocation_advisor.scanner.connection import ClusterView
@@ -33,10 +33,10 @@ from pipeline.collectors.windows.counters import to_datetime
 from pipeline.collectors.workloads import ClusterObjects, CurrentPod
 from pipeline.errors import BadInput, PermanentError, SourceError
 from pipeline.objects.workloads import identify_workload
-from tests.support.http_server import ReceivedRequest, Reply, serve_http
-from tests.support.openmetrics import MetricHistory
-from tests.support.prometheus import needs_prometheus, start_prometheus, start_victoria_metrics
-from tests.support.small_cluster import (
+from testbed.fakes.http_server import ReceivedRequest, Reply, serve_http
+from testbed.programs.prometheus import needs_prometheus, start_prometheus, start_victoria_metrics
+from tests.support.services.openmetrics import MetricHistory
+from tests.support.services.small_cluster import (
     CPU,
     ENCODERS,
     HTTP,
@@ -249,6 +249,7 @@ def _assert_one_finding(findings: Findings, aggressor: str = ENCODER) -> None:
     assert findings.findings[0].slowdown == pytest.approx(0.5, abs=0.08)
 
 
+@pytest.mark.extended
 def test_a_large_history_is_fitted_by_day_and_cached(scan: Scan, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("colocation_advisor.scanner.analysis._MAX_POD_DAYS", 0)
     _assert_one_finding(scan("plain").findings)
@@ -256,6 +257,7 @@ def test_a_large_history_is_fitted_by_day_and_cached(scan: Scan, monkeypatch: py
     _assert_one_finding(scan("plain").findings)
 
 
+@pytest.mark.extended
 def test_usage_from_kubeletstats(scan: Scan) -> None:
     result = scan("otel")
     _assert_one_finding(result.findings)
@@ -315,6 +317,7 @@ def test_signed_requests(prometheus: str, scan: Scan, monkeypatch: pytest.Monkey
         _assert_one_finding(scan("plain", url=url + workspace).findings)
 
 
+@pytest.mark.extended
 def test_client_without_fcntl(options: dict[str, Any], tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(
         "import asyncio, os, random, subprocess, sys, threading\n"
@@ -366,6 +369,7 @@ def test_one_metric_per_selector(prometheus: str, scan: Scan) -> None:
     assert set(result.windows["node"].to_pylist()) == set(NODES)
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize("case", RUNS)
 def test_runs_are_one_aggressor(scan: Scan, case: str) -> None:
     findings = scan(case).findings
@@ -383,6 +387,7 @@ def _let_the_api_list(monkeypatch: pytest.MonkeyPatch, case: str, runs: slice) -
     monkeypatch.setattr(scan_history, "read_cluster", lambda *_: view)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("case", "existing"),
     [("deleted-jobs", (slice(0), slice(15, 16))), ("deleted-argo", (slice(7, 8), slice(0)))],
@@ -437,6 +442,7 @@ def test_a_tenant_can_neither_excuse_itself_nor_spoil_the_scan(scan: Scan) -> No
         assert sum(words in note for note in result.findings.notes) == 1, words
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize("mesh", MESHES)
 def test_a_call_that_both_namespaces_report_is_no_finding(scan: Scan, mesh: str) -> None:
     findings = scan(mesh).findings
@@ -482,6 +488,7 @@ def test_a_refused_query_costs_only_its_metric(prometheus: str, scan: Scan) -> N
         assert sum(words in note for note in (findings.coverage.next_step, *findings.notes)) == 1
 
 
+@pytest.mark.extended
 def test_finds_the_workload_of_a_question(scan: Scan, options: dict[str, Any]) -> None:
     def read(workload: str) -> str:
         return scan("plain", workload=workload).findings.workload
@@ -498,6 +505,7 @@ def test_finds_the_workload_of_a_question(scan: Scan, options: dict[str, Any]) -
         read(f"batch/{ENCODERS[0].name}")
 
 
+@pytest.mark.extended_cases
 @pytest.mark.external("victoria-metrics")
 @pytest.mark.parametrize("metric", [HTTP, DOTTED])
 def test_victoria_metrics(scan: Scan, tmp_path: Path, metric: str) -> None:

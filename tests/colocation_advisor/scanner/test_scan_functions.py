@@ -10,8 +10,8 @@ from colocation_advisor.scanner.analysis import run_scan
 from colocation_advisor.scanner.options import ScanSettings
 from pipeline.collectors.windows.survey import CPU
 from pipeline.errors import BadInput
-from tests.support.openmetrics import MetricHistory, linear_counter
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from tests.support.services.openmetrics import MetricHistory, linear_counter
 
 START = 1_767_225_600
 END = START + 600

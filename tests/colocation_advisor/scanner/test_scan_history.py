@@ -19,17 +19,17 @@ from colocation_advisor.doctor import check_runner
 from colocation_advisor.scanner.cache import Cache
 from colocation_advisor.scanner.history import ScanHistory, open_history
 from colocation_advisor.scanner.options import ScanSettings
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from jobs import config
 from jobs.history import collect
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.workloads import read_objects
 from pipeline.errors import BadInput
 from pipeline.objects.workloads import Workload
-from tests.support.certificate import make_certificate
-from tests.support.http_server import ReceivedRequest, Reply, serve_http
-from tests.support.prometheus import needs_prometheus, start_prometheus
-from tests.support.service_metrics import END, LENGTH_S, START, WEB, write_history
+from testbed.fakes.http_server import ReceivedRequest, Reply, serve_http
+from testbed.programs.certificate import make_certificate
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from tests.support.services.service_metrics import END, LENGTH_S, START, WEB, write_history
 
 pytestmark = [pytest.mark.slow, needs_prometheus]
 
@@ -152,7 +152,7 @@ def test_doctor_finds_prometheus_as_a_scan_does(
     cluster: Cluster, has_url: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("colocation_advisor.cli.learn.utc_now", lambda: END)
+    monkeypatch.setattr("colocation_advisor.cli.commands.learn.utc_now", lambda: END)
     assert main(["doctor", "-o", "json", *["--prometheus", cluster.url] * has_url]) == 0
     findings = {finding["check"]: finding for finding in json.loads(capsys.readouterr().out)}
     assert findings["reach"]["said"] == (cluster.url if has_url else "monitoring/stack-prometheus")
@@ -213,6 +213,7 @@ def test_says_that_a_service_has_no_pods(cluster: Cluster, options: ScanSettings
         read_history(replace(options, url=None))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("wrong_guess", [False, True])
 def test_a_kubeconfig_replaces_cached_guesses(
     cluster: Cluster, options: ScanSettings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, wrong_guess: bool
@@ -274,6 +275,7 @@ def test_a_second_scan_reads_only_what_is_new(
     assert read_history(options).since == START
 
 
+@pytest.mark.extended
 def test_shorter_scans_leave_the_cached_week_alone(cluster: Cluster, options: ScanSettings) -> None:
     week = replace(options, days=7)
     windows = read_history(week).windows
@@ -340,6 +342,7 @@ def _settings(cluster: Cluster, tmp_path: Path, extra: str = "") -> config.Setti
     return config.load_settings(tmp_path / "colocate.toml")
 
 
+@pytest.mark.extended
 def test_scheduled_collection_continues_without_gaps_or_overlaps(cluster: Cluster, tmp_path: Path) -> None:
     for minutes, extra in ((15, ""), (20, ""), (25, "window_seconds = 60"), (30, "window_seconds = 60")):
         settings, now = _settings(cluster, tmp_path, extra), START + timedelta(minutes=minutes, seconds=45)
@@ -370,6 +373,7 @@ def test_doctor_says_what_can_be_learned(
     assert findings[-1].fix
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize("name", ["kube-state-metrics", "node-exporter"])
 def test_exporters_in_default_are_ignored_until_they_are_trusted(
     cluster: Cluster, options: ScanSettings, tmp_path: Path, name: str

@@ -8,8 +8,8 @@ import pytest
 from colocation_advisor.cli import main
 from colocation_advisor.scanner import cache
 from pipeline.collectors.windows.counters import to_datetime
-from tests.support.incident_nodes import START, format_samples
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from testbed.sketches.incident_nodes import START, format_samples
 
 pytestmark = [pytest.mark.slow, needs_prometheus]
 
@@ -60,6 +60,7 @@ def scan(prometheus, tmp_path, monkeypatch, capsys):
     return run
 
 
+@pytest.mark.extended
 def test_only_a_terminal_gets_the_preview_and_the_result_is_the_same(scan, monkeypatch):
     code, expected, messages = scan("piped")
     assert code == 0 and "Preliminary" not in messages
@@ -69,6 +70,7 @@ def test_only_a_terminal_gets_the_preview_and_the_result_is_the_same(scan, monke
     assert "hog" in messages.partition("Preliminary problems")[2]
 
 
+@pytest.mark.extended
 def test_an_interrupted_scan_can_report_on_its_days_or_continue(scan, monkeypatch):
     code, _, messages = scan("cache", "--cached")
     assert code == 2 and "--cached: nothing" in messages

@@ -8,14 +8,24 @@ import pytest
 
 from colocation_advisor.scanner.analysis import run_scan
 from colocation_advisor.scanner.options import ScanSettings
-from featurestore.records.finding_parts import Action
+from featurestore.records.actions import Action
 from pipeline.collectors.windows.counters import to_datetime
-from tests.support.kube_server import serving
-from tests.support.openmetrics import MetricHistory
-from tests.support.plan_clusters import container, workload
-from tests.support.plan_scenarios import PROXY, Scenario, build_node
-from tests.support.prometheus import needs_prometheus, start_prometheus
-from tests.support.small_cluster import CPU, HTTP, LENGTH_S, NODES, START, STEP_S, STEPS, SmallCluster, draw_bursts
+from testbed.fakes.kube_server import serving
+from testbed.fakes.plan_clusters import container, workload
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from tests.support.real_cluster.plan_scenarios import PROXY, Scenario, build_node
+from tests.support.services.openmetrics import MetricHistory
+from tests.support.services.small_cluster import (
+    CPU,
+    HTTP,
+    LENGTH_S,
+    NODES,
+    START,
+    STEP_S,
+    STEPS,
+    SmallCluster,
+    draw_bursts,
+)
 
 pytestmark = [pytest.mark.slow, needs_prometheus]
 
@@ -52,6 +62,7 @@ def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         yield url
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("limit_metric", LIMIT_METRICS)
 def test_limit_of_the_sidecar_is_raised(prometheus: str, limit_metric: str, tmp_path: Path) -> None:
     def plan(main_limit: str, proxy_limit: str) -> list[Action]:

@@ -11,11 +11,11 @@ from diagnosis.findings import acceptance
 from diagnosis.problems.published import read_findings
 from featurestore.records.causes import Cause
 from featurestore.records.findings import Findings, NoisyNeighbour, Subject
-from tests.support.assessments import complete_findings
 from tests.support.metrics import list_alert_labels
-from tests.support.sample_findings import WEB
 from tests.support.service import FakeBackend, serve_app
-from tests.support.team_cluster import CULPRIT, HOG, KILLED_AT, build_snapshot
+from tests.support.services.assessments import complete_findings
+from tests.support.services.sample_findings import WEB
+from tests.support.services.team_cluster import CULPRIT, HOG, KILLED_AT, build_snapshot
 
 pytestmark = pytest.mark.slow
 SLOWDOWN = Subject(Cause.NEIGHBOUR, WEB, HOG)

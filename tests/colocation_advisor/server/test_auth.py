@@ -16,8 +16,9 @@ from jobs.config import ServeSettings
 from jobs.runtime import listen_socket
 from jobs.runtime.tls import ReloadingContext
 from pipeline.errors import BadInput, TemporaryError
-from tests.support.certificate_authority import CertificateAuthority
-from tests.support.service import FakeBackend, encode_json, review, serve_app
+from testbed.fakes.admission_reviews import encode_json, review
+from testbed.programs.certificate_authority import CertificateAuthority
+from tests.support.service import FakeBackend, serve_app
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ import pyarrow as pa
 import pytest
 from msgspec.structs import replace
 
-from colocation_advisor.server import session_cookie
+from colocation_advisor.server import ended_sessions, session_cookie
 from colocation_advisor.server.access_review import AccessReviewer
 from colocation_advisor.server.auth import (
     NAMESPACE_PAGES,
@@ -24,23 +24,26 @@ from colocation_advisor.server.auth import (
     Token,
     is_public,
 )
+from colocation_advisor.server.ended_sessions import EndedSessions, Session
 from colocation_advisor.server.session_cookie import MAX_TOKEN_BYTES
 from colocation_advisor.server.ui.routes import PAGES
 from diagnosis.problems.published import encode_plan, read_findings, read_plan
 from diagnosis.team_access.namespaces import Namespace, restrict_snapshot
-from featurestore.records.finding_parts import Action, ActionKind, Change
+from featurestore.records.actions import Action, ActionKind, Change
 from featurestore.records.findings import Findings
 from featurestore.records.incidents import HarmKind, Incident, IncidentVictim
 from featurestore.records.interference_classes import CLASS_SCORES, PREDICTED_COUNTS
 from featurestore.snapshot import TABLES, Snapshot
-from featurestore.store.database import Store
-from tests.support import team_cluster
+from featurestore.store.engine.control_store import ControlStore, dump_control_store, restore_control_store
+from featurestore.store.engine.database import Store
+from jobs.config import ReplicaSettings
+from testbed.fakes.snapshots import snapshot, table
 from tests.support.metrics import list_alert_labels
-from tests.support.sample_findings import UNTIL, WEB, loss_row, pair
-from tests.support.sample_incidents import build_kill, incident_row
 from tests.support.service import FakeBackend, serve_app
-from tests.support.snapshots import snapshot, table
-from tests.support.team_cluster import CRON, FUNCTION, HOG, SECRET, review
+from tests.support.services import team_cluster
+from tests.support.services.sample_findings import UNTIL, WEB, loss_row, pair
+from tests.support.services.sample_incidents import build_kill, incident_row
+from tests.support.services.team_cluster import CRON, FUNCTION, HOG, SECRET, review
 
 ADMIN = {"Authorization": "Bearer admin"}
 NOBODY = {"Authorization": ""}
@@ -68,9 +71,8 @@ def test_every_unlisted_route_is_denied(client: httpx.Client) -> None:
             response = client.request(method, f"{path}?namespace=shop")
             client.cookies.clear()
             assert SECRET not in response.text
-            assert (response.status_code != 403) == (is_public(path) or path in {*NAMESPACE_PATHS, SESSION_PATH}), (
-                path
-            )
+            granted = {*NAMESPACE_PATHS, SESSION_PATH, "/v1/recommendations/{name}"}
+            assert (response.status_code != 403) == (is_public(path) or path in granted), path
 
 
 @pytest.mark.slow
@@ -80,6 +82,7 @@ def test_no_reachable_page_has_a_foreign_name_or_its_digest(client: httpx.Client
     secrets += [action.id for action in findings.plan + findings.team_plans["shop"]]
     secrets += [problem.id for problem in findings.problems if SECRET in str(problem.culprits + problem.suspects)]
     paths = ["/v1/findings", "/v1/workloads", "/v1/functions", "/v1/interference?format=csv"]
+    paths += [f"/v1/recommendations/{name}" for name in (WEB, CRON)]
     paths += [f"/v1/pages/{page}" for page in ("overview", "workloads", "nodes")]
     for path in paths:
         text = html.unescape(client.get(path).raise_for_status().text)
@@ -100,6 +103,7 @@ def test_no_reachable_page_has_a_foreign_name_or_its_digest(client: httpx.Client
         "pages/nodes?search=",
         "interference?aggressor=",
         "workloads?workload=",
+        "recommendations/",
     ],
 )
 def test_a_right_guess_looks_like_a_wrong_one(client: httpx.Client, path: str) -> None:
@@ -153,7 +157,7 @@ def build_features(amount: int, interference_class: str) -> Snapshot:
     return dataclasses.replace(model, tables=tables, learning={"c1": {"classifier": scores}})
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_foreign_features_have_no_effect_on_anything_that_a_team_reads(tmp_path: Path) -> None:
     auth = AuthPolicy(reviewer=AccessReviewer(SimpleNamespace(send=review)))
     store = team_cluster.write_store(tmp_path)
@@ -210,7 +214,7 @@ def test_the_platform_team_opens_the_very_action_that_a_team_sends() -> None:
             own_page, referred_page = (
                 client.get(f"/v1/pages/problem?name={each['id']}{scope}").text for each in plan
             )
-            assert ": Raise</p>" in own_page
+            assert ">Raise</a></p>" in own_page
             assert "secret-command" in referred_page and "First apply step 1" in referred_page
 
 
@@ -448,6 +452,47 @@ def test_a_session_is_valid_only_where_the_replica_token_is_the_same(client: htt
         auth.refresh()
         assert read_with(replica, cookie) == 401
         assert read_with(replica, sign_in(replica)) == 200
+
+
+def sign_out(url: object, cookie: str) -> int:
+    return httpx.delete(f"{url}/v1/session", headers={"Cookie": f"colocate_session={cookie}"}).status_code
+
+
+@pytest.mark.slow
+def test_signing_out_ends_the_session_on_every_server_and_after_a_restart(tmp_path: Path) -> None:
+    control = ControlStore(tmp_path / "control.sqlite")
+
+    def serve(ended: EndedSessions, writer: str | None = None):
+        auth = AuthPolicy(token=Token("admin"), ended_sessions=ended)
+        return serve_app(FakeBackend().app(auth=auth, writer=writer))
+
+    (tmp_path / "token").write_text("admin")
+    with serve(EndedSessions(control)) as writer:
+        first, second, third = (sign_in(writer, "admin") for _ in range(3))
+        assert [sign_out(writer, cookie) for cookie in (first, first, "", "invalid")] == [204] * 4
+        assert httpx.delete(f"{writer}/v1/session").status_code == 204
+        assert (read_with(writer, first), read_with(writer, second)) == (401, 200)
+        to_writer = EndedSessions(replica=ReplicaSettings(writer=writer, token_file=tmp_path / "token"))
+        with serve(to_writer, writer) as replica:
+            assert sign_out(replica, second) == 204
+            assert (read_with(replica, second), read_with(writer, second)) == (401, 401)
+    with serve(to_writer, writer) as replica:
+        assert sign_out(replica, third) == 503
+    copy = ControlStore(tmp_path / "copy.sqlite")
+    restore_control_store(copy, dump_control_store(control))
+    for store in (control, copy):
+        with serve(EndedSessions(store)) as restarted:
+            assert [read_with(restarted, cookie) for cookie in (first, second, third)] == [401, 401, 200]
+
+
+def test_many_sign_outs_revive_no_session(monkeypatch) -> None:
+    monkeypatch.setattr(ended_sessions, "MAX_SESSIONS", 2)
+    ended = EndedSessions()
+    *sessions, newest = (Session(f"{age:064x}", int(time.time()) - age) for age in (50, 40, 30, 20, 10))
+    for session in sessions:
+        ended.add(session)
+    assert all(session in ended for session in sessions)
+    assert newest not in ended
 
 
 def test_a_token_that_does_not_fit_into_a_cookie_is_refused() -> None:

@@ -41,7 +41,9 @@ def test_documented_methods_are_exactly_the_served_ones(client: httpx.Client, do
         assert set(response.headers["allow"].lower().split(", ")) - {"head"} == set(operations), path
 
 
-def test_every_route_except_probes_and_static_files_requires_the_token(client: httpx.Client, document: Any) -> None:
+def test_every_route_except_probes_static_files_and_sign_out_requires_the_token(
+    client: httpx.Client, document: Any
+) -> None:
     public = set()
     for path, operations in document["paths"].items():
         for method, operation in operations.items():
@@ -53,7 +55,7 @@ def test_every_route_except_probes_and_static_files_requires_the_token(client: h
                 assert response.status_code == 401, path
                 assert response.headers["www-authenticate"] == "Bearer"
                 assert response.headers["content-type"] == "application/problem+json"
-    assert public == {"/", "/ui/{page}", "/page/{file}", "/healthz", "/readyz"}
+    assert public == {"/", "/ui/{page}", "/page/{file}", "/healthz", "/readyz", "/v1/session"}
 
 
 def test_every_reference_resolves(document: Any) -> None:

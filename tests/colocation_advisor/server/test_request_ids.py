@@ -10,8 +10,9 @@ from structlog.contextvars import merge_contextvars
 from structlog.testing import LogCapture
 
 from colocation_advisor.server.auth import Token
+from testbed.fakes.admission_reviews import encode_json, review
 from tests.support.logs import capture_logs
-from tests.support.service import FakeBackend, encode_json, review, serve_app
+from tests.support.service import FakeBackend, serve_app
 
 
 def broken(*_: object) -> object:

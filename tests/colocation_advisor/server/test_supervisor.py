@@ -11,16 +11,17 @@ from pathlib import Path
 import httpx
 import pytest
 
-from featurestore.store import decision_spool
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.writes import decision_spool
 from interference.registry import snapshot_file
-from tests.support import kube_objects
-from tests.support.kube_server import serving
-from tests.support.processes import is_alive
-from tests.support.service import AT, encode_json, review
-from tests.support.serving import TIMEOUT_S, SupervisorProcess, run_supervisor, write_config
-from tests.support.snapshots import snapshot
-from tests.support.waiting import wait_until
+from testbed.fakes import kube_objects
+from testbed.fakes.admission_reviews import encode_json, review
+from testbed.fakes.kube_server import serving
+from testbed.fakes.snapshots import snapshot
+from testbed.programs.processes import is_alive
+from testbed.programs.waiting import wait_until
+from tests.support.pages.serving import TIMEOUT_S, SupervisorProcess, run_supervisor, write_config
+from tests.support.service import AT
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")]
 

@@ -15,16 +15,17 @@ import kubernetes_validate
 import pytest
 
 from colocation_advisor.server.main import Worker
-from featurestore.store import decision_spool
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.writes import decision_spool
 from interference.registry import snapshot_file
 from jobs.config import Settings, served_cluster_name
 from pipeline.errors import BadInput
-from tests.support.kube_server import KubeServer, serving
+from testbed.fakes.admission_reviews import encode_json, review
+from testbed.fakes.kube_server import KubeServer, serving
+from testbed.programs.waiting import wait_until
 from tests.support.logs import capture_logs
-from tests.support.sample_snapshot import AGGRESSOR, LABELS, make_sample_snapshot, node_row, placement_row
-from tests.support.service import encode_json, review, serve_app
-from tests.support.waiting import wait_until
+from tests.support.service import serve_app
+from tests.support.services.sample_snapshot import AGGRESSOR, LABELS, make_sample_snapshot, node_row, placement_row
 
 Patched = dict[str, Any]
 

@@ -12,7 +12,7 @@ from diagnosis.place.service_rows import measure_services
 from featurestore.records.hourly_loss import DAY, HOUR, to_loss_table
 from pipeline.importers.frames import convert_windows
 from pipeline.objects.revisions import list_rollouts
-from tests.support.slow_afternoon import CART, START, build_windows
+from tests.support.services.slow_afternoon import CART, START, build_windows
 
 
 def test_a_rollback_is_a_rollout_but_a_new_replica_is_not() -> None:

@@ -11,16 +11,16 @@ from msgspec.structs import replace
 
 from diagnosis.facts.circumstances import estimate_mean
 from diagnosis.findings.ranking import Evidence
-from featurestore.records.finding_parts import BaselineCheck
+from featurestore.records.baseline import BaselineCheck
 from featurestore.records.findings import CpuLimit, Findings, MemoryLimit, NoisyNeighbour, OvercommittedNode, SlowNode
 from featurestore.records.hourly_loss import HOUR
 from featurestore.records.incidents import Disruption, HarmKind, IncidentVictim
 from jobs.assessment import AssessmentOptions, assess
 from pipeline.records import Period
-from tests.support import assessments
-from tests.support.history import BEGIN
-from tests.support.plan_clusters import build_cluster, workload
-from tests.support.sample_incidents import build_kill
+from testbed.fakes.plan_clusters import build_cluster, workload
+from tests.support.functions.history import BEGIN
+from tests.support.services import assessments
+from tests.support.services.sample_incidents import build_kill
 
 WEB = "shop/deployment/web"
 HOG = "batch/deployment/hog"

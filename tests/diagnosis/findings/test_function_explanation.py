@@ -6,7 +6,7 @@ import pytest
 
 from diagnosis.findings.function_explanation import PairFacts, describe_missing_data, explain_pair
 from pipeline.formats import format_percent
-from tests.support.snapshots import with_verdict
+from testbed.fakes.snapshots import with_verdict
 
 BEGIN = dt.datetime(2024, 5, 1, tzinfo=dt.UTC)
 PAIR = {
@@ -90,7 +90,7 @@ def test_too_few_overlaps_report_how_many_are_needed():
     ("facts", "sentence"),
     [
         ({"fit": {"reason": "too few activations", "runs": 7}}, "a has 7 usable activations; 13 more are needed"),
-        ({"fit": {"reason": "constant duration", "runs": 50}}, "nothing can be estimated for a: constant duration"),
+        ({"fit": {"reason": "constant duration", "runs": 50}}, "nothing can be measured for a: constant duration"),
         ({"fit": {"reason": "", "runs": 90}}, "a never ran without b, so the estimate relies on"),
         ({"nodes": 1}, "the cluster has one node"),
         ({"fit": {"reason": "", "runs": 50}, "baseline_ms": {"t1": 9.0}}, "a never ran on node type t2"),

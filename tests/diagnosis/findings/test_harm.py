@@ -8,8 +8,8 @@ from featurestore.records.finding_parts import LostTime
 from featurestore.records.findings import Findings, NoisyNeighbour, OwnMemory
 from featurestore.records.hourly_loss import DAY, HOUR
 from pipeline.records import Period
-from tests.support.sample_findings import UNTIL, hour_row, loss_row, wait_row
-from tests.support.snapshots import table
+from testbed.fakes.snapshots import table
+from tests.support.services.sample_findings import UNTIL, hour_row, loss_row, wait_row
 
 
 def to_loss(*rows):

@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 from diagnosis.team_access.namespaces import Namespace, restrict_snapshot
-from tests.support.sample_findings import CART, WEB, build_snapshot, hour_row
-from tests.support.snapshots import table
+from testbed.fakes.snapshots import table
+from tests.support.services.sample_findings import CART, WEB, build_snapshot, hour_row
 
 
 def test_only_its_own_contributors_are_named():

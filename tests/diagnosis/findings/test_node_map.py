@@ -10,9 +10,9 @@ from diagnosis.findings.node_map import NodeLoad, insert_peaks, read_node_map
 from featurestore.records.finding_parts import FindingState, Harm
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.incidents import NO_POD, IncidentPlot, SharedResource
-from featurestore.store.database import Store
-from featurestore.store.timelines import read_usage
-from tests.support.sample_incidents import build_kill
+from featurestore.store.engine.database import Store
+from featurestore.store.reads.timelines import read_usage
+from tests.support.services.sample_incidents import build_kill
 
 START = datetime.fromtimestamp(0, UTC)
 #: In the second minute, web holds 2 bytes until it is killed, and only then hog reaches 4. Later, web runs on n2.

@@ -11,8 +11,8 @@ from diagnosis.findings.plot_queries import build_plots
 from featurestore.records.findings import (
     NoisyNeighbour,
 )
-from featurestore.store.database import Store
-from featurestore.store.ingest import ingest
+from featurestore.store.engine.database import Store
+from featurestore.store.writes.ingest import ingest
 from pipeline.records import Batch, Period
 from pipeline.schemas import WINDOWS
 

@@ -9,8 +9,9 @@ from diagnosis.findings.ranking import NO_CALLS_NOTE, build_findings, shorten_na
 from diagnosis.problems.published import rank_model, read_evidence
 from featurestore.records.findings import OwnLoad
 from remedies.plan import add_plan
-from tests.support.minute_loss import MinuteLoss
-from tests.support.sample_findings import (
+from testbed.fakes.snapshots import snapshot
+from tests.support.services.minute_loss import MinuteLoss
+from tests.support.services.sample_findings import (
     BACKUP,
     CACHE,
     CART,
@@ -22,7 +23,6 @@ from tests.support.sample_findings import (
     build_snapshot,
     pair,
 )
-from tests.support.snapshots import snapshot
 
 FINDINGS = rank_model(build_snapshot(), "c1")
 

@@ -3,7 +3,7 @@
 import pytest
 
 from diagnosis.findings.service_explanation import WindowPairFacts, describe_workload, explain_window_pair
-from tests.support.snapshots import with_verdict
+from testbed.fakes.snapshots import with_verdict
 
 PAIR = {"victim": "cart", "aggressor": "report", "status": "observed", "signal": "latency", "slowdown": 0.4,
         "low": 0.3, "high": 0.5, "probability": 0.99, "effective_overlaps": 50.0, "activations": 2160}  # fmt: skip

@@ -11,9 +11,9 @@ from featurestore.records.findings import NoisyNeighbour
 from featurestore.records.hourly_loss import HOUR, SUBJECT
 from featurestore.records.proofs import ChangeKind, FixVerdict, KnownChange, Proof
 from pipeline.records import Period
-from tests.support.assessments import judge_all
-from tests.support.sample_findings import UNTIL, hour_row
-from tests.support.snapshots import table
+from testbed.fakes.snapshots import table
+from tests.support.services.assessments import judge_all
+from tests.support.services.sample_findings import UNTIL, hour_row
 
 PAIR = NoisyNeighbour(rank=1, victim="web", aggressor="hog", slowdown=1.0)
 CALM = {"slowdown": 0.0, "last_seen": None}

@@ -12,9 +12,9 @@ from featurestore.records.findings import Findings, NoisyNeighbour, OwnLoad, Slo
 from featurestore.records.hourly_loss import DAY, HOUR, to_loss_table
 from featurestore.records.problems import Problem
 from pipeline.records import Period
-from tests.support.minute_loss import MinuteLoss
-from tests.support.plan_clusters import HOG, WEB
-from tests.support.sample_findings import UNTIL
+from testbed.fakes.plan_clusters import HOG, WEB
+from tests.support.services.minute_loss import MinuteLoss
+from tests.support.services.sample_findings import UNTIL
 
 PAIR = NoisyNeighbour(victim=WEB, aggressor=HOG)
 
@@ -178,21 +178,21 @@ def test_a_finding_that_users_know_stays_listed_below_the_thresholds() -> None:
             .slow_down(PAIR, range(-170, -150), 6, share=0.5)
             .slow_down(PAIR, range(-120, -60), 1.05)
             .slow_down(PAIR, range(-30, -20), 6, share=0.5),
-            "100 → 600 ms for 30 min (50 % of its requests in that time).",
+            "100 → 600 ms for 30 min. This is 50 % of its requests in that time.",
         ),
         (
             MinuteLoss().slow_down(PAIR, range(-100, -95), 3, share=1 / 40),
-            "100 → 300 ms for 5 min (2 % of its requests in that time).",
+            "100 → 300 ms for 5 min. This is 2 % of its requests in that time.",
         ),
         (
             MinuteLoss(usual_s=0.001).slow_down(PAIR, range(-120, -60), 1.5),
-            "1 → 1.5 ms for 60 min (only info, because the average request lost less than 1 ms).",
+            "1 → 1.5 ms for 60 min. This is only info, because the average request lost less than 1 ms.",
         ),
     ],
 )
 def test_a_title_has_the_worst_latency_its_duration_and_what_else_rates_it(loss: MinuteLoss, effect: str) -> None:
     [problem] = judge(loss)
-    assert problem.title.endswith(f": {effect}")
+    assert f"{problem.title} {problem.details}".endswith(f": {effect}")
 
 
 def test_a_steady_cost_is_not_added_to_a_usual_latency_that_includes_it() -> None:

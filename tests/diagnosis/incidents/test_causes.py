@@ -10,11 +10,11 @@ from diagnosis.findings.ranking import Evidence, build_findings
 from diagnosis.incidents.procedure import find_incidents
 from diagnosis.problems.grouping import add_problems
 from featurestore.records.incidents import HarmKind, Incident
-from pipeline.counted_resources import GPU_MEMORY, PROCESS_IDS
+from pipeline.monitoring.counted_resources import GPU_MEMORY, PROCESS_IDS
 from pipeline.node_timeline import NodeSeries as N
 from pipeline.node_timeline import PodSeries as P
 from pipeline.node_timeline import ReportedStatus
-from tests.support.incident_nodes import GIB, START, SketchedNode, SketchedPod
+from testbed.sketches.incident_nodes import GIB, START, SketchedNode, SketchedPod
 
 BURST = slice(80, 90)
 WEB = "shop/deployment/web"

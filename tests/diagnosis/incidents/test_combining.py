@@ -25,10 +25,10 @@ from pipeline.records import Period
 from remedies.known_changes import is_job_finished
 from remedies.model.cluster import Cluster
 from remedies.plan import build_state
-from tests.support.assessments import list_incident_findings
-from tests.support.plan_clusters import HOG, WEB
-from tests.support.sample_findings import UNTIL
-from tests.support.sample_incidents import build_kill
+from testbed.fakes.plan_clusters import HOG, WEB
+from tests.support.services.assessments import list_incident_findings
+from tests.support.services.sample_findings import UNTIL
+from tests.support.services.sample_incidents import build_kill
 
 MINUTE = timedelta(minutes=1)
 SLOWED = IncidentVictim(workload=WEB, harm=[HarmKind.LATENCY], latency_s=(0.1, 0.4), slow_requests=400, request=0.1)

@@ -11,10 +11,10 @@ from diagnosis.incidents.continuation import continue_incidents
 from diagnosis.incidents.history.occurrences import update_occurrences
 from diagnosis.incidents.procedure import find_incidents
 from featurestore.records.incidents import Incident
-from pipeline.counted_resources import CONNTRACK
+from pipeline.monitoring.counted_resources import CONNTRACK
 from pipeline.node_timeline import NodeTimeline, PodResize, ReportedStatus
 from pipeline.node_timeline import PodSeries as P
-from tests.support.incident_nodes import GIB, START, SketchedNode
+from testbed.sketches.incident_nodes import GIB, START, SketchedNode
 
 WEB = "a/deployment/web"
 HOG = "b/deployment/hog"

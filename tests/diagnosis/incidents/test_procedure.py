@@ -8,12 +8,12 @@ import pytest
 
 from diagnosis.incidents.history.occurrences import join_crash_loops
 from diagnosis.incidents.procedure import find_incidents
-from pipeline.counted_resources import CONNTRACK
+from pipeline.monitoring.counted_resources import CONNTRACK
 from pipeline.node_timeline import NodeSeries as N
 from pipeline.node_timeline import PodSeries as P
 from pipeline.node_timeline import ReportedStatus
-from tests.support.incident_nodes import GIB, PRESSURES, SketchedNode, SketchedPod
-from tests.support.memory_incident import explain_recorded_kill
+from testbed.sketches.incident_nodes import GIB, PRESSURES, SketchedNode, SketchedPod
+from tests.support.services.memory_incident import explain_recorded_kill
 
 BURST = slice(80, 90)
 

@@ -5,7 +5,7 @@ import pytest
 
 from diagnosis.incidents.procedure import find_incidents
 from pipeline.node_timeline import PodSeries as P
-from tests.support.incident_nodes import GIB, PRESSURES, SketchedNode, SketchedPod
+from testbed.sketches.incident_nodes import GIB, PRESSURES, SketchedNode, SketchedPod
 
 
 def add_worker(node: SketchedNode, name: str, cores: float, request: float) -> SketchedPod:
@@ -118,3 +118,63 @@ def test_a_large_workload_within_its_request_can_be_the_victim() -> None:
     add_worker(node, "api", 2.2, 2.5)[P.CPU_WAIT][:] = 0.4
     add_worker(node, "hog", 5.3, 1)
     assert explain(node) == ["neighbour", "hog"]
+
+
+@pytest.mark.parametrize(
+    ("others", "burst", "expected"),
+    [(6.3, 1.3, ["neighbour", "burst"]), (6.7, 0.9, ["overcommitted_node"]), (4.0, 3.6, ["neighbour", "burst"])],
+)
+def test_a_burst_is_no_culprit_on_a_node_that_is_full_without_it(others: float, burst: float, expected: list) -> None:
+    """Ten workers grow by a twentieth. With the services' 0.4 cores, 6.7 leave less than 15 % of the node idle."""
+    node = SketchedNode()
+    busy = slice(60, 80)
+    for name in ("web", "cart"):
+        pod = node.add(f"shop/deployment/{name}")
+        pod[P.REQUEST_TIME][busy] *= 3
+        pod[P.CPU_WAIT][busy] = 0.4
+    for number in range(10):
+        add_worker(node, f"w{number}", min(others / 1.05, 6.3) / 10, 0.1)[P.CPU][busy] = others / 10
+    add_worker(node, "burst", 0.01, 0.1)[P.CPU][busy] = burst
+    assert explain(node) == expected
+
+
+@pytest.mark.parametrize(("before", "expected"), [(0.48, ["overcommitted_node"]), (0.56, ["neighbour", "burst"])])
+def test_a_small_burst_that_rises_with_the_load_is_no_culprit(before: float, expected: list) -> None:
+    node = SketchedNode()
+    busy = slice(60, 80)
+    pod = node.add("shop/deployment/web")
+    pod[P.REQUEST_TIME][busy] *= 3
+    pod[P.CPU_WAIT][busy] = 0.4
+    for number in range(10):
+        add_worker(node, f"w{number}", before, 0.1)[P.CPU][busy] = 0.56
+    add_worker(node, "burst", 0.01, 0.1)[P.CPU][busy] = 1.5
+    assert explain(node) == expected
+
+
+@pytest.mark.parametrize(("is_throttled", "expected"), [(True, []), (False, ["neighbour", "hog"])])
+def test_waiting_at_its_own_limit_does_not_link_a_slow_pod_to_a_full_node(is_throttled: bool, expected: list) -> None:
+    node = SketchedNode()
+    pod = node.add("shop/deployment/web")
+    pod[P.REQUEST_TIME][60:84] *= 3
+    pod[P.CPU_WAIT][70:74] = 0.3
+    pod[P.THROTTLED][70:74] = 0.5 * is_throttled
+    add_worker(node, "hog", 0.2, 0.1)[P.CPU][60:84] = 7
+    assert explain(node) == expected
+
+
+@pytest.mark.parametrize(
+    ("wait", "elsewhere", "expected"),
+    [(0.04, 3, []), (0.04, 1, ["neighbour", "hog"]), (0.4, 3, ["neighbour", "hog"])],
+)
+def test_slight_waiting_accuses_nobody_if_other_nodes_are_as_slow(
+    wait: float, elsewhere: int, expected: list
+) -> None:
+    node = SketchedNode()
+    pod = node.add("shop/deployment/web")
+    pod[P.CPU][:] = 0.05
+    pod[P.REQUEST_TIME][60:84] *= 3
+    pod[P.CPU_WAIT][60:84] = wait
+    pod[P.LATENCY_ELSEWHERE] = np.ones(node.n_steps)
+    pod[P.LATENCY_ELSEWHERE][60:84] = elsewhere
+    add_worker(node, "hog", 0.2, 0.1)[P.CPU][60:84] = 7
+    assert explain(node) == expected

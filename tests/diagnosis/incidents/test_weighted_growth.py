@@ -7,7 +7,7 @@ import pytest
 
 from diagnosis.incidents.procedure import find_incidents
 from pipeline.node_timeline import PodResize, PodSeries
-from tests.support.incident_nodes import PRESSURES, SketchedNode
+from testbed.sketches.incident_nodes import PRESSURES, SketchedNode
 
 BURST = slice(80, 100)
 

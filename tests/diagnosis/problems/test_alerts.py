@@ -18,13 +18,13 @@ from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.incidents import HarmKind, IncidentConsumer, IncidentVictim, SharedResource
 from featurestore.records.problems import Alert
 from pipeline.records import Period
-from tests.support.assessments import judge_all
+from testbed.fakes.plan_clusters import HOG, WEB
+from testbed.fakes.snapshots import snapshot
 from tests.support.metrics import list_alert_labels
-from tests.support.minute_loss import MinuteLoss
-from tests.support.plan_clusters import HOG, WEB
-from tests.support.sample_findings import UNTIL
-from tests.support.sample_incidents import build_kill
-from tests.support.snapshots import snapshot
+from tests.support.services.assessments import judge_all
+from tests.support.services.minute_loss import MinuteLoss
+from tests.support.services.sample_findings import UNTIL
+from tests.support.services.sample_incidents import build_kill
 
 CART = "shop/deployment/cart"
 SLOW = NoisyNeighbour(victim=WEB, aggressor=HOG, slowdown=0.4, severity=Severity.WARNING, last_seen=UNTIL)

@@ -20,10 +20,11 @@ from diagnosis.problems.breakdown import explain_range
 from diagnosis.problems.grouping import add_problems, join_findings
 from diagnosis.problems.range_details import RangeHistory, read_range_history
 from featurestore.arrow_conversion import from_frame
-from featurestore.records.finding_parts import Action, Breakdown
+from featurestore.records.actions import Action
+from featurestore.records.breakdown import Breakdown
 from featurestore.records.findings import Findings, NoisyNeighbour, Unexplained
 from featurestore.records.hourly_loss import HOUR, to_loss_table
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from pipeline.records import Period
 from pipeline.schemas import CALLS, WINDOWS
 
@@ -162,9 +163,10 @@ def test_a_function_has_no_steady_cost_in_its_usual_latency() -> None:
 
 
 def test_a_gap_in_the_calls_is_not_the_callers_own_time() -> None:
+    """Calls were recorded in a third of the range. The time of the other minutes stays in the rest."""
     calls = call(FRONT, API, step(10, 50)).drop(range(190, 210))
     answer = ask(FRONT, build_history([pod(FRONT, step(15, 55))], [calls]))
-    assert read_steps(answer) == [("itself", FRONT, 0, 5, 5), ("calls", API, 0, 10, 50)]
+    assert read_steps(answer) == [("itself", FRONT, 0, 11.667, 38.333), ("calls", API, 0, 3.333, 16.667)]
     assert answer.place is None
     assert "No calls were recorded in some minutes" in answer.notes[0]
 

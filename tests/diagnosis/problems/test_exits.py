@@ -8,17 +8,17 @@ from diagnosis.findings.ranking import Evidence
 from diagnosis.incidents.history.loss import tabulate_loss
 from diagnosis.incidents.history.occurrences import join_crash_loops
 from diagnosis.incidents.procedure import find_incidents
+from featurestore.records.actions import Edit
 from featurestore.records.causes import CAUSES
-from featurestore.records.finding_parts import Edit
 from featurestore.records.findings import RECORDS, Findings
 from jobs.assessment import AssessmentOptions, assess
 from pipeline.node_timeline import NodeSeries as N
 from pipeline.node_timeline import PodSeries as P
 from pipeline.node_timeline import ReportedStatus
 from pipeline.records import Period
-from tests.support.assessments import NO_API, NO_WINDOWS
-from tests.support.incident_nodes import GIB, START, SketchedNode
-from tests.support.plan_clusters import WEB, Json, build_cluster, edited, workload
+from testbed.fakes.plan_clusters import WEB, Json, build_cluster, edited, workload
+from testbed.sketches.incident_nodes import GIB, START, SketchedNode
+from tests.support.services.assessments import NO_API, NO_WINDOWS
 
 BEGIN = datetime.fromtimestamp(START, UTC)
 SYNC = "ops/cronjob/sync"

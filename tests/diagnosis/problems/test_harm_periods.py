@@ -12,8 +12,8 @@ from featurestore.numeric.minutes import encode_minutes
 from featurestore.records.finding_parts import Harm
 from featurestore.records.findings import Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import HOUR, to_loss_table
-from tests.support.sample_findings import UNTIL
-from tests.support.sample_incidents import build_kill
+from tests.support.services.sample_findings import UNTIL
+from tests.support.services.sample_incidents import build_kill
 
 MINUTE = timedelta(minutes=1)
 START = UNTIL - HOUR

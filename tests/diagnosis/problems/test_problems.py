@@ -6,16 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from diagnosis.problems.grouping import add_problems, join_findings, link_actions
-from featurestore.records.finding_parts import (
-    Action,
-    ActionKind,
-    Change,
-    Fact,
-    FactKind,
-    FindingState,
-    Severity,
-    SlowRevision,
-)
+from featurestore.records.actions import Action, ActionKind, Change
+from featurestore.records.finding_parts import Fact, FactKind, FindingState, Severity, SlowRevision
 from featurestore.records.findings import (
     CpuLimit,
     Crowding,
@@ -32,9 +24,9 @@ from featurestore.records.findings import (
 )
 from featurestore.records.incidents import HarmKind, IncidentVictim, SharedResource
 from featurestore.records.problems import Problem
-from tests.support.plan_clusters import HOG, WEB
-from tests.support.sample_findings import UNTIL
-from tests.support.sample_incidents import build_kill
+from testbed.fakes.plan_clusters import HOG, WEB
+from tests.support.services.sample_findings import UNTIL
+from tests.support.services.sample_incidents import build_kill
 
 STARVED = IncidentVictim(workload=WEB, harm=[HarmKind.WAITING])
 SHORTAGE = build_kill(0, resource=SharedResource.CPU, victims=[STARVED], last_seen=UNTIL + timedelta(minutes=10))

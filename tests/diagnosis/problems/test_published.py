@@ -9,12 +9,24 @@ from msgspec.structs import replace
 from diagnosis.findings.ranking import shorten_names
 from diagnosis.findings.short_names import omit_kinds
 from diagnosis.problems.published import NO_PLAN_NOTE, encode_plan, list_functions, read_findings, read_plots
+from featurestore.records.actions import Action
+from featurestore.records.baseline import BaselineCheck, FindingOutcome
+from featurestore.records.breakdown import Breakdown
 from featurestore.records.causes import Cause
-from featurestore.records.finding_parts import Action, BaselineCheck, Breakdown, FindingOutcome
 from featurestore.records.findings import Findings, Neighbours, NoisyNeighbour, NotAssessed, Unexplained
 from pipeline.formats import format_change, format_cores
-from tests.support.sample_findings import BACKUP, CART, ENCODE, UNTIL, WEB, assessment, build_snapshot, hour_row, pair
-from tests.support.snapshots import snapshot
+from testbed.fakes.snapshots import snapshot
+from tests.support.services.sample_findings import (
+    BACKUP,
+    CART,
+    ENCODE,
+    UNTIL,
+    WEB,
+    assessment,
+    build_snapshot,
+    hour_row,
+    pair,
+)
 
 
 def read(**tables: list[dict[str, Any]]) -> Findings:

@@ -9,15 +9,15 @@ import pytest
 from msgspec.structs import replace
 
 from diagnosis.findings.ranking import Evidence
-from featurestore.records.finding_parts import FindingOutcome
+from featurestore.records.baseline import FindingOutcome
 from featurestore.records.findings import (
     Findings,
     NoisyNeighbour,
 )
 from pipeline.records import Period
-from tests.support.assessments import complete_findings, measure
-from tests.support.history import BEGIN
-from tests.support.pod_windows import CART, REPORT, SLOWDOWN, simulate_windows
+from tests.support.functions.history import BEGIN
+from tests.support.services.assessments import complete_findings, measure
+from tests.support.services.pod_windows import CART, REPORT, SLOWDOWN, simulate_windows
 
 FINDING = NoisyNeighbour(rank=1, victim=CART, aggressor=REPORT, slowdown=SLOWDOWN, resource="cpu")
 FINDINGS = Findings(findings=[FINDING], since=BEGIN, until=BEGIN + timedelta(hours=6))

@@ -18,7 +18,8 @@ from diagnosis.harm.traffic import Measurements
 from diagnosis.problems.grouping import add_problems, list_problems
 from diagnosis.proofs.changes import find_changes, select_changes
 from diagnosis.proofs.selection import FixTests
-from featurestore.records.finding_parts import Action, ActionKind, Change, FindingState, Harm, Severity
+from featurestore.records.actions import Action, ActionKind, Change
+from featurestore.records.finding_parts import FindingState, Harm, Severity
 from featurestore.records.findings import CpuLimit, Dependency, Findings, NoisyNeighbour
 from featurestore.records.hourly_loss import HOURLY_LOSS
 from featurestore.records.incidents import HarmKind, Incident, IncidentConsumer, IncidentVictim, SharedResource
@@ -27,10 +28,10 @@ from jobs.assessment import AssessmentOptions, assess
 from pipeline.records import Period
 from remedies.known_changes import find_remedy
 from remedies.plan import build_state
-from tests.support.assessments import NO_API, judge_all, list_incident_findings
-from tests.support.history import BEGIN
-from tests.support.plan_clusters import HOG, WEB, build_cluster, build_findings, container, workload
-from tests.support.sample_incidents import build_kill
+from testbed.fakes.plan_clusters import HOG, WEB, build_cluster, build_findings, container, workload
+from tests.support.functions.history import BEGIN
+from tests.support.services.assessments import NO_API, judge_all, list_incident_findings
+from tests.support.services.sample_incidents import build_kill
 
 MINUTE = timedelta(minutes=1)
 FRONT = "shop/deployment/front"

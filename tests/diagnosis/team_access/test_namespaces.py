@@ -6,12 +6,8 @@ import pytest
 from diagnosis.findings.pair_plots import PairPlot, TimelinePoints
 from diagnosis.problems.published import encode_plan, read_incidents, read_plan
 from diagnosis.team_access.namespaces import Namespace, restrict_snapshot
-from featurestore.records.finding_parts import (
-    Action,
-    ActionKind,
-    Harm,
-    WorstOccurrence,
-)
+from featurestore.records.actions import Action, ActionKind
+from featurestore.records.finding_parts import Harm, WorstOccurrence
 from featurestore.records.findings import Findings, NoisyNeighbour, SlowNode
 from featurestore.records.incidents import HarmKind, Incident, IncidentConsumer, IncidentVictim
 from featurestore.records.proofs import (
@@ -26,11 +22,11 @@ from featurestore.records.proofs import (
 )
 from featurestore.records.verdicts import Signal
 from featurestore.snapshot import Snapshot
-from pipeline.inventory import Exporter, Inventory
+from pipeline.monitoring.inventory import Exporter, Inventory
 from remedies.safety import CONSENT_ANNOTATION
-from tests.support.sample_findings import UNTIL, WEB, hour_row, loss_row, pair, wait_row
-from tests.support.sample_incidents import build_kill, incident_row
-from tests.support.snapshots import snapshot
+from testbed.fakes.snapshots import snapshot
+from tests.support.services.sample_findings import UNTIL, WEB, hour_row, loss_row, pair, wait_row
+from tests.support.services.sample_incidents import build_kill, incident_row
 
 VICTIM = "bank/deployment/ledger"
 

@@ -7,9 +7,9 @@ import pyarrow as pa
 import pytest
 
 from featurestore.schemas import RESOURCE_USAGE
-from featurestore.store import activation_staging
-from featurestore.store.database import Store
-from tests.support.stores import NOON, select
+from featurestore.store.engine.database import Store
+from featurestore.store.writes import activation_staging
+from tests.support.functions.stores import NOON, select
 
 
 def usage_rows(*numbers: int, cpu: float = 1.0) -> pa.Table:
@@ -26,6 +26,7 @@ def usage_rows(*numbers: int, cpu: float = 1.0) -> pa.Table:
     return pa.Table.from_pylist([dict.fromkeys(RESOURCE_USAGE.names) | row for row in rows], schema=RESOURCE_USAGE)
 
 
+@pytest.mark.extended_cases
 @pytest.mark.slow
 @pytest.mark.parametrize("part", [1, 7, 1000])
 def test_inserts_new_rows_and_replaces_changed_ones(

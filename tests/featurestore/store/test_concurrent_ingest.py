@@ -7,12 +7,12 @@ import pytest
 
 from benchmarks.collection.activation_pages import NEWEST, write_pages
 from benchmarks.collection.crash_recovery import RECORDS, check_store, kill_repeatedly
-from featurestore.store import queries
-from featurestore.store.database import Store
-from featurestore.store.ingest import IngestResult, ingest
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import queries
+from featurestore.store.writes.ingest import IngestResult, ingest
 from pipeline.records import Batch
-from tests.support.forked import CONTEXT
-from tests.support.stores import NOON, minutes, put, put_pages, record, rows, select, write_page
+from testbed.programs.forked import CONTEXT
+from tests.support.functions.stores import NOON, minutes, put, put_pages, record, rows, select, write_page
 
 pytestmark = pytest.mark.slow
 

@@ -6,8 +6,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from featurestore.store import control_store
-from featurestore.store.control_store import ControlStore
+from featurestore.store.engine import control_store
+from featurestore.store.engine.control_store import ControlStore
 from pipeline.errors import BadInput, PermanentError
 
 AT = datetime(2026, 11, 1, tzinfo=UTC)

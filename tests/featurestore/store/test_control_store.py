@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from featurestore.store import control_store, migrations
-from featurestore.store.control_store import ControlStore, Document
+from featurestore.store.engine import control_store, migrations
+from featurestore.store.engine.control_store import ControlStore, Document
 from pipeline.errors import BadInput, TemporaryError
 from tests.support.full_disk import limit_file_size
-from tests.support.stores import NOON, minutes
+from tests.support.functions.stores import NOON, minutes
 
 
 @pytest.fixture

@@ -4,9 +4,9 @@ import math
 
 import pytest
 
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.registry.snapshot_builder import build_snapshot
-from tests.support.stores import NOON, minutes, put
+from tests.support.functions.stores import NOON, minutes, put
 
 pytestmark = pytest.mark.slow
 

@@ -15,11 +15,11 @@ import duckdb
 import pytest
 from structlog.testing import CapturingLogger
 
-from featurestore.store import database, migrations
-from featurestore.store.database import Store, staging_connection
+from featurestore.store.engine import database, migrations
+from featurestore.store.engine.database import Store, staging_connection
 from pipeline.errors import BadInput, CorruptFileError, PermanentError, TemporaryError
 from tests.support.full_disk import limit_file_size
-from tests.support.stores import select
+from tests.support.functions.stores import select
 
 pytestmark = pytest.mark.usefixtures("real_store_creation")
 

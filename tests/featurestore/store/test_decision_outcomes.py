@@ -1,24 +1,25 @@
 """Tests of matching decisions to their pods and activations."""
 
 from datetime import datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
 import pytest
 
-from featurestore.store import decision_spool as store_spool
-from featurestore.store import decisions, queries
-from featurestore.store.database import Store
-from featurestore.store.decision_spool import Spool
-from featurestore.store.decisions import Decision
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import decisions, queries
+from featurestore.store.tables.decisions import Decision
+from featurestore.store.writes import decision_spool as store_spool
+from featurestore.store.writes.decision_spool import Spool
 from interference.registry import models
 from pipeline.collectors.kubernetes_helpers import rows_to_table
 from pipeline.collectors.placements import placement_row
 from pipeline.function_names import FunctionIndex
 from pipeline.objects import pod_from_mapping
 from pipeline.schemas import PLACEMENTS
-from tests.support.stores import NOON, minutes, put, select
+from tests.support.functions.stores import NOON, minutes, put, select
 
 NODES = [{"name": "n1", "score": 90.0}, {"name": "n2", "score": 90.0}, {"name": "n3", "score": 80.0}]
 
@@ -29,13 +30,13 @@ def store(tmp_path: Path) -> Store:
 
 
 def decide(
-    store: Store, tmp_path: Path, *specs: tuple[str, str, float], nodes: Any = NODES, harm: Any = None
+    store: Store, tmp_path: Path, *specs: tuple[str, str, float], nodes: Any = NODES, harm: Any = None, **fields: Any
 ) -> None:
     """Store decisions, each specified as (ID, pod name, minutes after noon)."""
     spool = Spool(tmp_path / "spool")
     spool.append(
         Decision(name, NOON + minutes(at), "east", "apps", pod, "guest/hello", "prefer", "v1", True, "patched",
-                 {"nodes": nodes, "harm": harm})
+                 {"nodes": nodes, "harm": harm, **fields})
         for name, pod, at in specs
     )  # fmt: skip
     spool.close()
@@ -78,7 +79,7 @@ def outcomes(store: Store, *columns: str) -> list[tuple[Any, ...]]:
 
 def test_outcome_has_node_latency_and_usual_latency(store: Store, tmp_path: Path) -> None:
     decide(store, tmp_path, ("d1", "hello-1", 0), ("d2", "hello-2", 1))
-    add_placement(store, "u1", "hello-1", "n2", 0.1)
+    add_placement(store, "u1", "hello-1", "n2", 0.1, function="apps/deployment/hello")  # As for a traced function.
     add_placement(store, "u2", "hello-2", "n3", 1.1, ended=30)
     for number, (node, pod, at, latency) in enumerate(
         [("n2", "hello-1", 5, 10.0), ("n2", "hello-1", 6, 30.0), ("n2", "hello-1", 7, 20.0),
@@ -134,6 +135,27 @@ def test_reused_pod_name_matches_each_decision_separately(store: Store, tmp_path
         ("d1", "u1", 1, 10.0),
         ("d2", "u2", 1, 40.0),
     ]
+
+
+@pytest.mark.parametrize(
+    ("expected", "n_expected", "compliant"), [(["n3"], 1, True), (["n1"], 1, False), (["n1"], 60, None)]
+)
+def test_pod_on_an_expected_node_is_compliant(
+    store: Store, tmp_path: Path, expected: list[str], n_expected: int, compliant: bool | None
+) -> None:
+    decide(store, tmp_path, ("d1", "hello-1", 0), expected=expected, n_expected=n_expected)
+    add_placement(store, "u1", "hello-1", "n3", 0.1)
+    update(store)
+    assert outcomes(store, "compliant") == [(compliant,)]
+
+
+def test_search_finds_an_old_decision_by_its_pod_or_its_node(store: Store, tmp_path: Path) -> None:
+    decide(store, tmp_path, ("old", "needle-1", 0), *((f"d{number}", "hay", 1) for number in range(5)))
+    add_placement(store, "u1", "needle-1", "n3", 0.1)
+    update(store)
+    for search, found in (("apps/NEEDLE", ["old"]), ("n3", ["old"]), ("%", [])):
+        rows = store.read(partial(store_spool.list_decisions, limit=2, search=search))
+        assert rows["decision"].to_pylist() == found
 
 
 def test_activation_without_pod_counts_for_latest_pod(store: Store, tmp_path: Path) -> None:

@@ -9,12 +9,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from featurestore.store import decision_spool as store_spool
-from featurestore.store.database import Store
-from featurestore.store.decision_spool import FlushResult, Spool
-from featurestore.store.decisions import Decision
+from featurestore.store.engine.database import Store
+from featurestore.store.tables.decisions import Decision
+from featurestore.store.writes import decision_spool as store_spool
+from featurestore.store.writes.decision_spool import FlushResult, Spool
 from pipeline.errors import BadInput
-from tests.support.stores import NOON, minutes, select
+from tests.support.functions.stores import NOON, minutes, select
 
 
 def decision(number: int, cluster: str = "east") -> Decision:
@@ -105,7 +105,7 @@ def test_flush_adopts_files_of_killed_process(store: Store, directory: Path, rep
     script = """
 import os, sys
 from pathlib import Path
-from featurestore.store.decision_spool import Spool
+from featurestore.store.writes.decision_spool import Spool
 sys.path.insert(0, "tests/featurestore/store")
 from test_decision_spool import decision
 spool = Spool(Path(sys.argv[1]), seconds=1000)

@@ -11,15 +11,14 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from featurestore.store import activation_staging as store_activations
-from featurestore.store import queries
-from featurestore.store.database import Store, staging_connection
-from featurestore.store.ingest import IngestResult, ingest
+from featurestore.store.engine.database import Store, staging_connection
+from featurestore.store.tables import queries
+from featurestore.store.writes import activation_staging as store_activations
+from featurestore.store.writes.ingest import IngestResult, ingest
 from pipeline.errors import BadInput
 from pipeline.records import Batch
 from pipeline.schemas import ACTIVATIONS
-from tests.support.logs import capture_logs
-from tests.support.stores import (
+from tests.support.functions.stores import (
     NOON,
     NOON_MS,
     activations,
@@ -30,6 +29,7 @@ from tests.support.stores import (
     select,
     write_page,
 )
+from tests.support.logs import capture_logs
 
 LONG_AGO, NEVER = datetime(1970, 1, 1, tzinfo=UTC), datetime(2100, 1, 1, tzinfo=UTC)
 
@@ -366,8 +366,8 @@ def test_times_are_utc_in_any_local_zone(tmp_path: Path, repository: Path) -> No
 import sys
 from datetime import UTC, datetime
 from pathlib import Path
-from featurestore.store import queries
-from tests.support.stores import *
+from featurestore.store.tables import queries
+from tests.support.functions.stores import *
 store = Store(Path(sys.argv[1]) / "s.duckdb")
 put_pages(store, write_page(Path(sys.argv[1]) / "p.json", [record(1)]), watermark=NOON)
 put(store, "usage", {"scope": "node", "name": "n", "metric": "cpu_cores", "at": NOON, "value": 1.0, "namespace": ""})

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from featurestore.store import activation_staging, ingest
-from featurestore.store.database import Store, staging_connection
-from featurestore.store.ingest import IngestResult
-from tests.support.stores import NOON, NOON_MS, put_pages, record, select, write_page
+from featurestore.store.engine.database import Store, staging_connection
+from featurestore.store.writes import activation_staging, ingest
+from featurestore.store.writes.ingest import IngestResult
+from tests.support.functions.stores import NOON, NOON_MS, put_pages, record, select, write_page
 
 #: A record is a number (its ID and start) and a version, so that one ID can arrive with different content.
 BATCHES = st.lists(st.lists(st.tuples(st.integers(0, 12), st.integers(0, 3)), max_size=12), min_size=1, max_size=3)

@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from featurestore.store import upserts
-from featurestore.store.database import Store
-from featurestore.store.ingest import IngestResult
-from tests.support.stores import NOON, minutes, put, select
+from featurestore.store.engine.database import Store
+from featurestore.store.writes import upserts
+from featurestore.store.writes.ingest import IngestResult
+from tests.support.functions.stores import NOON, minutes, put, select
 
 #: A sample is a pod, a metric, a step and a value, each from a small range so that keys collide.
 SAMPLES = st.tuples(st.integers(0, 3), st.integers(0, 1), st.integers(0, 2), st.integers(0, 2))

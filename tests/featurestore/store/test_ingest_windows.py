@@ -7,14 +7,18 @@ import pyarrow.parquet as pq
 import pytest
 
 from featurestore.records.findings import Findings, NoisyNeighbour
-from featurestore.store import migrations, queries, upserts
-from featurestore.store.analyst_views import VIEWS
-from featurestore.store.database import Store
+from featurestore.records.incidents import IncidentConsumer
+from featurestore.store.engine import migrations
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import queries
+from featurestore.store.tables.incident_queries import read_incidents
+from featurestore.store.views.analyst_views import VIEWS
+from featurestore.store.writes import upserts
 from jobs.history.parquet_export import export_parquet
 from pipeline.objects.workloads import group_run_names
 from pipeline.schemas import CALLS
 from pipeline.workload_names import KIND_SPELLINGS
-from tests.support.stores import NOON, minutes, put, select
+from tests.support.functions.stores import NOON, minutes, put, select
 
 
 @pytest.fixture
@@ -201,3 +205,33 @@ def test_an_upgrade_respells_kinds_as_an_import_does(store, monkeypatch):
         store.write(lambda con: con.execute(*fill))
     stored = select(store, "SELECT workload FROM windows WHERE pod = 'copy'")
     assert {name for (name,) in stored} == set(map(group_run_names, names))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("real_store_creation")
+@pytest.mark.parametrize(
+    ("version", "names"),
+    [
+        (33, ["ow/pods/(unidentified-actions)", "guest/jobs/resize"]),
+        (36, ["ow/pod/(unidentified-actions)", "guest/job/resize"]),
+    ],
+)
+def test_an_upgrade_takes_neither_unidentified_pods_nor_a_package_for_a_kind(store, monkeypatch, version, names):
+    unidentified = "ow/pods/(unidentified-actions)"
+    times = {"start": NOON, "last_seen": NOON}
+    named = [IncidentConsumer(workload=names[0], share=1.0)]
+    blame = {"cause": "neighbour", "culprits": named} if version == 36 else {"cause": "unknown", "suspects": named}
+    incident = {"node": "n1", "resource": "cpu", "end": NOON, "reason": "", "victims": [], **times, **blame}
+    earlier = tuple(script for script in migrations.load_scripts() if script[0] <= version)
+    with monkeypatch.context() as patch:
+        patch.setattr(migrations, "load_scripts", lambda folder="": earlier)
+        for number, name in enumerate(names):
+            insert_window(store, seconds=30.0, workload=name, pod=f"ow/wsk{number}")
+        pod = {"uid": "u", "namespace": "ow", "pod": "wsk1", "node": "n1", "function": "guest/jobs/resize"}
+        insert(store, "placements", pod | {"started": NOON, "last_seen": NOON, "phase": "Running", "labels": "{}"})
+        row = {"id": "i", "cause": blame["cause"], "worst_harm": "latency", **times}
+        insert(store, "incidents", row | {"document": msgspec.json.encode(incident).decode()})
+    assert select(store, "SELECT workload FROM windows ORDER BY pod") == [(unidentified,), ("guest/jobs/resize",)]
+    [stored] = store.read(lambda con: read_incidents(con, "east", NOON))
+    assert (stored.cause, stored.culprits) == ("unknown", [])
+    assert [suspect.workload for suspect in stored.suspects] == [unidentified]

@@ -8,9 +8,9 @@ from typing import Any
 import duckdb
 import pytest
 
-from featurestore.store.database import FileHeaders, Store, staging_connection
+from featurestore.store.engine.database import FileHeaders, Store, staging_connection
 from pipeline.errors import CorruptFileError
-from tests.support.stores import select
+from tests.support.functions.stores import select
 
 
 def _insert_marker(text: str) -> Callable[[duckdb.DuckDBPyConnection], object]:

@@ -3,8 +3,8 @@
 from datetime import UTC, datetime
 from pathlib import Path
 
-from featurestore.store import decisions
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import decisions
 
 AT = datetime(2026, 3, 1, 12, tzinfo=UTC)
 #: mode, compliant, p50, usual

@@ -7,9 +7,9 @@ import pyarrow as pa
 import pytest
 
 from featurestore.records.finding_parts import PodStarts
-from featurestore.store.database import Store
-from featurestore.store.pod_starts import read_prewarmed_sizes, summarize_pods
-from tests.support.history import BEGIN, collected_placements, ingest_rows, simulate_history
+from featurestore.store.engine.database import Store
+from featurestore.store.reads.pod_starts import read_prewarmed_sizes, summarize_pods
+from tests.support.functions.history import BEGIN, collected_placements, ingest_rows, simulate_history
 
 
 def test_half_a_day_with_one_prewarmed_start_that_saved_three_seconds():

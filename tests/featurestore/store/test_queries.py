@@ -4,12 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from featurestore.store import queries, training_data
-from featurestore.store.database import Store
-from featurestore.store.ingest import ingest
-from featurestore.store.queries import JobRun, Retention
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import training_data
+from featurestore.store.tables import queries
+from featurestore.store.tables.queries import JobRun, Retention
+from featurestore.store.writes.ingest import ingest
 from pipeline.records import Batch, Period
-from tests.support.stores import NOON, minutes, put, put_pages, record, select, write_page
+from tests.support.functions.stores import NOON, minutes, put, put_pages, record, select, write_page
 
 
 @pytest.fixture
@@ -174,3 +175,21 @@ def test_list_functions_excludes_composites(store: Store, tmp_path: Path) -> Non
         write_page(tmp_path / "p.json", [record(1), sequence, record(3, end=0, annotations=[], name="trigger")]),
     )
     assert store.read(lambda con: queries.list_functions(con, "east")) == ["guest/hello"]
+
+
+def test_every_table_has_one_rule_for_its_retention(store: Store) -> None:
+    ruled = [table for tables in queries.TABLES_BY_RETENTION.values() for table in tables]
+    tables = select(store, "SELECT table_name FROM duckdb_tables() WHERE NOT temporary")
+    assert sorted(ruled) == sorted(name for (name,) in tables)
+
+
+def test_old_records_of_expiries_are_merged(store: Store) -> None:
+    def add(first: int, last: int) -> None:
+        times = [NOON + minutes(each) for each in (first, last, first - 1, last - 1)]
+        store.write(lambda con: con.execute("INSERT INTO expiries VALUES ('east', 'windows', ?, ?, ?, ?)", times))
+
+    for first in (0, 10, 20, 100):
+        add(first, first + 5)
+    store.write(lambda con: queries.apply_retention(con, NOON + minutes(110), Retention(decisions=minutes(60))))
+    rows = select(store, "SELECT known_from, known_until, earliest, latest FROM expiries ORDER BY 1")
+    assert [[(time - NOON) / minutes(1) for time in row] for row in rows] == [[0, 25, -1, 24], [100, 105, 99, 104]]

@@ -5,14 +5,14 @@ import sys
 
 import pytest
 
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 
 pytestmark = pytest.mark.slow
 
 READER = """
 import sys
 from pathlib import Path
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 
 def megabytes(name):
     return next(int(line.split()[1]) / 1024 for line in open("/proc/self/status") if line.startswith(name))

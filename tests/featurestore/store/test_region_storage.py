@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from featurestore.store import queries
-from featurestore.store import regions as stored
-from featurestore.store.database import Store
-from featurestore.store.ingest import IngestResult, ingest
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import queries
+from featurestore.store.tables import regions as stored
+from featurestore.store.writes.ingest import IngestResult, ingest
 from interference.registry import snapshot_builder
 from pipeline.collectors import regions
 from pipeline.records import Rejection

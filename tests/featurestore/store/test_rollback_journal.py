@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from featurestore.store.database import Store
-from featurestore.store.recovery import journal_path, replace_database
-from featurestore.store.rollback_journal import HEADER_BYTES
+from featurestore.store.engine.database import Store
+from featurestore.store.engine.recovery import journal_path, replace_database
+from featurestore.store.engine.rollback_journal import HEADER_BYTES
 from pipeline.errors import CorruptFileError
-from tests.support.stores import select
+from tests.support.functions.stores import select
 
 PAGE_BYTES = 4096
 QUERY = "SELECT number FROM numbers ORDER BY number"

@@ -5,9 +5,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from featurestore.store import decision_spool
-from featurestore.store.database import Store
-from featurestore.store.decision_spool import FlushResult, ReceiveResult, Spool
+from featurestore.store.engine.database import Store
+from featurestore.store.writes import decision_spool
+from featurestore.store.writes.decision_spool import FlushResult, ReceiveResult, Spool
 from pipeline.errors import BadInput, TemporaryError
 from tests.featurestore.store.test_decision_spool import decision
 

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from featurestore.store import timelines
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import timelines
 
 WINDOWS = """
 INSERT INTO windows BY NAME

@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from featurestore.store import queries
-from featurestore.store.database import Store
-from featurestore.store.ingest import IngestResult, ingest
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import queries
+from featurestore.store.writes.ingest import IngestResult, ingest
 from pipeline.records import Batch, Rejection
-from tests.support.stores import NOON, minutes, put, select
+from tests.support.functions.stores import NOON, minutes, put, select
 
 NODE: dict[str, Any] = {
     "node": "n1",

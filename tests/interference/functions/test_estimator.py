@@ -2,11 +2,11 @@
 
 import numpy as np
 
-from benchmarks.simulation.pair_matrices import to_dense
 from featurestore.records.verdicts import PairStatus
 from interference.functions.estimator import InterferenceModel
 from interference.functions.types import EstimatorOptions
-from tests.support.victim_designs import make_design, random_exposures, slowdown_factor
+from testbed.simulation.pair_matrices import to_dense
+from tests.support.functions.victim_designs import make_design, random_exposures, slowdown_factor
 
 #: Victim by aggressor: function 1 slows down function 0 by 60 %.
 TRUTH = np.array([[0.0, 0.6, 0.0], [0.0, 0.0, 0.0], [0.0, 0.0, 0.0]])
@@ -31,7 +31,7 @@ def test_predict_finds_the_interfering_pair():
 
 def test_hyperparameters_apply():
     model = InterferenceModel(EstimatorOptions(min_overlaps=10_000)).fit(simulate(1))
-    assert set(model.predict().status) == {PairStatus.UNKNOWN}
+    assert set(model.predict().status) == {PairStatus.PREDICTED}
 
 
 def test_no_functions_give_no_pairs():

@@ -12,7 +12,7 @@ from interference.functions.regression.slowdown_model import Exposures
 from interference.functions.regression.tail_effects import find_tail_effects, pool_tail_effects
 from interference.functions.regression.victim_fit import fit_victim
 from interference.functions.types import EstimatorOptions, SparseFit, TailEffects, to_sparse_fit
-from tests.support.victim_designs import make_design, random_exposures, slowdown_factor
+from tests.support.functions.victim_designs import make_design, random_exposures, slowdown_factor
 
 OPTIONS = EstimatorOptions()
 
@@ -132,7 +132,7 @@ def test_one_outlier_in_each_small_slice_adds_up_to_a_tail_effect():
         exposure = np.column_stack([np.arange(60) < 12, np.arange(60) >= 48]).astype(float)
         residual = rng.normal(0, 0.2, 60) + 1.6 * (np.arange(60) == 0)
         exposures = Exposures(csr_array(exposure), np.ones(np.count_nonzero(exposure)))
-        effects = find_tail_effects(residual, exposures, np.ones(60), np.arange(2), pooled=True)
+        effects = find_tail_effects(residual, exposures, np.ones(60), np.zeros(2), np.arange(2), pooled=True)
         pooled = pool_tail_effects(pooled, effects)
     assert pooled.values[0, 0] > 8 and pooled.values[1, 0] < 0
 
@@ -153,4 +153,4 @@ def test_a_victim_keeps_its_clear_slowdowns_and_then_the_neighbours_that_it_met_
     assert [pooled.functions[code] for code in pooled.fits[0].columns] == ["harmful", "frequent"]
     assert pooled.fits[0].precision == pytest.approx(np.diag([0.05**-2, 0.02**-2]))
     table = InterferenceModel(options).combine(pooled.fits).predict()
-    assert table.reason[pooled.functions.index("rare") - 1] == "too_many_neighbours"
+    assert table.reason[pooled.functions.index("rare") - 1] == "predicted"

@@ -7,8 +7,8 @@ import pandas as pd
 import pytest
 
 from benchmarks.accuracy.inputs import run_command
-from benchmarks.simulation.spells import Spell, lay_out_spells, name_function
 from colocation_advisor import FunctionInterferenceModel
+from testbed.simulation.spells import Spell, lay_out_spells, name_function
 
 pytestmark = pytest.mark.slow
 
@@ -34,6 +34,7 @@ def read_sensitivities(model):
     return model.factors_["sensitivity"][list(map(name_function, range(N)))].to_numpy()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("largest", [0.4, 3.0])
 def test_the_controls_for_time_do_not_absorb_slowdowns_that_last(largest):
     rng = np.random.default_rng(0)
@@ -42,6 +43,7 @@ def test_the_controls_for_time_do_not_absorb_slowdowns_that_last(largest):
     assert read_sensitivities(model) == pytest.approx(sensitivity, rel=0.15)
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize(("drift", "max_share"), [(0.03, 0.02), (0.1, 0.15)])
 def test_a_duration_that_changes_with_every_spell_accuses_few_neighbours(drift, max_share):
     """With a drift of 10 %, about a third of the pairs are 5 % slower than the two spells alone, by chance."""
@@ -60,12 +62,13 @@ def learn(folder, runs):
     return pd.read_csv(folder / "pairs.csv")
 
 
+@pytest.mark.extended
 def test_a_pair_is_not_blamed_for_the_node_type_on_which_it_met(tmp_path):
     runs = meet(np.full((N, N), 0.3), np.random.default_rng(0), CONTENTION, nodes_of={0: {3}})
     pairs = learn(tmp_path, runs.assign(node_type=runs["node"]))
     pinned = pairs[pairs["victim"] == name_function(0)]
     others = pairs.drop(pinned.index)
-    average = np.average(0.3 * CONTENTION, weights=runs["node"].value_counts().sort_index())
+    average = np.mean(0.3 * CONTENTION)
     assert others["slowdown"].quantile([0.05, 0.95]).tolist() == pytest.approx([average] * 2, rel=0.2)
     assert others[["n0", "n1", "n2", "n3"]].median().tolist() == pytest.approx(0.3 * CONTENTION, rel=0.15)
     # A victim that ran on one type keeps what was measured there.
@@ -84,6 +87,7 @@ def test_predict_gives_the_slowdown_on_a_node_type():
         assert model.predict(pairs.assign(node_type=unknown)).tolist() == pairs["slowdown"].tolist()
 
 
+@pytest.mark.extended
 def test_a_culprit_that_ran_on_one_type_does_not_make_that_type_contended(tmp_path):
     slowdown = np.zeros((N, N))
     slowdown[:, 0] = 0.5
@@ -102,6 +106,7 @@ ODD_TYPES = {
 }
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize("choose_types", ODD_TYPES.values(), ids=ODD_TYPES)
 def test_odd_node_types_change_no_verdict(choose_types):
     slowdown = np.zeros((N, N))

@@ -3,7 +3,7 @@
 import pytest
 
 from interference.profiles.workload_profiles import build_workload_profiles
-from tests.support.stores import NOON, minutes, rows
+from tests.support.functions.stores import NOON, minutes, rows
 
 GIB = 2.0**30
 

@@ -10,15 +10,15 @@ import pyarrow as pa
 import pytest
 
 from featurestore.snapshot import TABLES
-from featurestore.store import queries
-from featurestore.store.database import Store
-from featurestore.store.queries import JobRun
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import queries
+from featurestore.store.tables.queries import JobRun
 from interference.registry import models, snapshot_builder, snapshot_file
 from interference.registry.models import Model
 from pipeline.errors import BadInput
 from rules.view.view import View, load_view
-from tests.support.snapshots import read_header, snapshot, with_valid_checksums
-from tests.support.stores import NOON, minutes, put, select
+from testbed.fakes.snapshots import read_header, snapshot, with_valid_checksums
+from tests.support.functions.stores import NOON, minutes, put, select
 
 PAIR: dict[str, Any] = {
     "victim": "a",

@@ -13,9 +13,9 @@ from featurestore.factor_columns import DIMENSIONS
 from featurestore.snapshot import Snapshot
 from interference.registry import snapshot_file
 from pipeline.errors import BadInput
+from testbed.fakes.snapshots import read_header, snapshot
+from tests.support.functions.stores import NOON
 from tests.support.logs import capture_logs
-from tests.support.snapshots import read_header, snapshot
-from tests.support.stores import NOON
 
 NODES = [{"cluster": "a", "node": f"n{number}"} for number in range(2000)]
 

@@ -5,11 +5,11 @@ import json
 import pytest
 
 from colocation_advisor.cli import main
-from featurestore.store.database import Store
-from tests.support.history import BEGIN_US
+from featurestore.store.engine.database import Store
+from tests.support.functions.history import BEGIN_US
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_model_without_pairs_does_not_replace_one_with_pairs(tmp_path, capsys):
     store, config = Store(tmp_path / "h.duckdb"), tmp_path / "colocate.toml"
     config.write_text(f'[store]\npath = "{store.path}"\n', encoding="utf-8")

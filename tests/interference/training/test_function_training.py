@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.functions.features.saturation import NodeCapacity
 from interference.registry import slices
 from interference.registry.snapshot_file import load_snapshot
@@ -19,7 +19,7 @@ from interference.training.engines import cluster_traits, slice_fit
 from interference.training.engines.local import LocalEngine
 from jobs.config import LearnSettings, Settings, StoreSettings
 from jobs.history import findings_update, housekeeping, importing, learn
-from tests.support.history import BEGIN, BEGIN_US, build_activations, ingest_rows
+from tests.support.functions.history import BEGIN, BEGIN_US, build_activations, ingest_rows
 
 pytestmark = pytest.mark.slow
 
@@ -121,6 +121,7 @@ def test_new_data_refits_and_pools_only_the_open_slice(installation, fresh, monk
     assert not installation.fitted and not installation.report.changed
 
 
+@pytest.mark.extended
 def test_late_data_refits_the_slices_that_read_it(installation, fresh):
     rows = simulate(range(11))
     installation.learn(11, pa.concat_tables([rows[:700], rows[703:]]))
@@ -128,6 +129,7 @@ def test_late_data_refits_the_slices_that_read_it(installation, fresh):
     assert installation.fitted == [0, 3]
 
 
+@pytest.mark.extended
 def test_late_data_for_a_final_slice_is_reported(installation, monkeypatch):
     monkeypatch.setattr(function_training, "MAX_SLICES", 2)
     rows = simulate(range(11))
@@ -136,6 +138,7 @@ def test_late_data_for_a_final_slice_is_reported(installation, monkeypatch):
     assert "; 3 late activations" in installation.report.message
 
 
+@pytest.mark.extended
 def test_changed_settings_leave_no_trace(installation, fresh):
     default = installation.settings
     installation.settings = Settings(store=default.store, learn=LearnSettings(activations=1_500))
@@ -144,6 +147,7 @@ def test_changed_settings_leave_no_trace(installation, fresh):
     assert installation.learn(11.001) == fresh and installation.fitted == [0, 3, 6, 9]
 
 
+@pytest.mark.extended
 def test_a_run_continues_after_a_crash_between_two_slices(installation, fresh):
     installation.crash_after = 2
     with pytest.raises(KeyboardInterrupt):
@@ -152,6 +156,7 @@ def test_a_run_continues_after_a_crash_between_two_slices(installation, fresh):
     assert installation.learn(11) == fresh and installation.fitted == [6, 9]
 
 
+@pytest.mark.extended
 def test_a_clock_that_jumps_leaves_no_trace(installation, fresh):
     installation.learn(400, simulate(range(11)))
     installation.learn(4)
@@ -159,12 +164,14 @@ def test_a_clock_that_jumps_leaves_no_trace(installation, fresh):
     assert installation.learn(11) == fresh
 
 
+@pytest.mark.extended
 def test_a_slice_with_three_rows_changes_no_estimate(installation, fresh):
     pair = installation.learn(25, pa.concat_tables([simulate(range(11)), simulate([24])[:3]]))[PAIR]
     assert installation.fitted[-1] == 24
     assert (pair["low"], pair["high"]) == pytest.approx((fresh[PAIR]["low"], fresh[PAIR]["high"]))
 
 
+@pytest.mark.extended
 def test_merging_the_oldest_slices_keeps_the_estimates(installation, fresh, monkeypatch):
     monkeypatch.setattr(function_training, "MAX_SLICES", 2)
     assert installation.learn(11, simulate(range(11))) == fresh
@@ -172,6 +179,7 @@ def test_merging_the_oldest_slices_keeps_the_estimates(installation, fresh, monk
     assert installation.learn(11.001, full=True) == fresh and installation.fitted == [9]
 
 
+@pytest.mark.extended
 def test_the_counts_and_profiles_forget_merged_slices(installation, monkeypatch):
     monkeypatch.setattr(function_training, "MAX_SLICES", 3)
     installation.learn(7, simulate(range(7)))
@@ -179,6 +187,7 @@ def test_the_counts_and_profiles_forget_merged_slices(installation, monkeypatch)
     assert installation.report.activations == len(simulate(range(6, 10)))
 
 
+@pytest.mark.extended
 def test_a_pair_is_remembered_with_its_age_after_60_days_apart(installation):
     before = installation.learn(2, simulate(range(2)))[PAIR]
     for day in (32, 62):
@@ -191,12 +200,14 @@ def test_a_pair_is_remembered_with_its_age_after_60_days_apart(installation):
     assert after["period_end"] == before["period_end"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fixed_on", [6, 8])
 def test_an_aggressor_that_has_become_harmless_is_cleared_within_three_days(installation, fixed_on):
     assert installation.learn(fixed_on, simulate(range(fixed_on)))[PAIR]["probability"] > 0.99
     assert installation.learn(fixed_on + 3, simulate(range(fixed_on, fixed_on + 3), 0.0))[PAIR]["probability"] < 0.1
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize(("response", "verdict"), [(0.4, "found"), (0.75, "suspected")])
 def test_pairs_are_only_suspected_if_the_nodes_may_be_full(installation, monkeypatch, response, verdict):
     capacity = NodeCapacity(np.ones(2), np.full(2, 4.0), response)
@@ -204,6 +215,7 @@ def test_pairs_are_only_suspected_if_the_nodes_may_be_full(installation, monkeyp
     assert installation.learn(5, simulate(range(5)))[PAIR]["verdict"] == verdict
 
 
+@pytest.mark.extended
 def test_purge_deletes_the_slices(installation):
     installation.learn(1, simulate([0]), deadline=time.monotonic())
     installation.learn(1, deadline=time.monotonic())
@@ -219,6 +231,7 @@ def between(rows, first_hour, last_hour):
     return rows.filter((hour >= first_hour) & (hour < last_hour))
 
 
+@pytest.mark.extended
 def test_a_small_addition_waits_for_an_hour_but_refreshes_the_concurrency(installation):
     rows = simulate([0])
     before = installation.learn(20 / 24, between(rows, 0, 20))
@@ -236,6 +249,7 @@ def test_a_small_addition_waits_for_an_hour_but_refreshes_the_concurrency(instal
     assert installation.fitted == [0] and installation.report.activations == len(between(rows, 0, 20.5))
 
 
+@pytest.mark.extended
 def test_a_postponed_fit_is_assessed_only_if_the_last_assessment_was_interrupted(installation, monkeypatch):
     rows = simulate([0])
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
@@ -248,6 +262,7 @@ def test_a_postponed_fit_is_assessed_only_if_the_last_assessment_was_interrupted
         assert len(load_snapshot(installation.settings.store.snapshot)["plans"]) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("first_hours", "limit"), [(4, 1_000_000), (20, 900_000)])
 def test_growth_by_a_tenth_or_a_new_setting_is_not_postponed(installation, first_hours, limit):
     rows = simulate([0])
@@ -257,6 +272,7 @@ def test_growth_by_a_tenth_or_a_new_setting_is_not_postponed(installation, first
     assert installation.fitted == [0]
 
 
+@pytest.mark.extended
 def test_runs_that_are_out_of_time_fit_each_victim_once_and_keep_the_last_model(installation, fresh, monkeypatch):
     before = installation.learn(6, simulate(range(6)))
     fits = record_calls(monkeypatch, slice_fit, "fit_sparse")
@@ -274,6 +290,7 @@ def test_runs_that_are_out_of_time_fit_each_victim_once_and_keep_the_last_model(
     assert len(fits) == 3 * 2  # The second slice has new context, and two slices are new.
 
 
+@pytest.mark.extended
 def test_a_slice_that_grows_between_runs_is_finished(installation):
     rows = simulate([0])
     installation.learn(10 / 24, between(rows, 0, 10), deadline=time.monotonic())
@@ -284,6 +301,7 @@ def test_a_slice_that_grows_between_runs_is_finished(installation):
     assert installation.report.activations == len(between(rows, 0, 10 - 5 / 60))
 
 
+@pytest.mark.extended
 def test_a_damaged_checkpoint_is_computed_again(installation, fresh):
     installation.learn(10, simulate(range(10)))
     for path in installation.store.slice_directory.glob("*.checkpoint"):

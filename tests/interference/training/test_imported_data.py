@@ -7,15 +7,15 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from featurestore.store import queries
-from featurestore.store.database import Store
-from featurestore.store.ingest import IMPORT_SOURCE, ingest
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import queries
+from featurestore.store.writes.ingest import IMPORT_SOURCE, ingest
 from interference.registry import snapshot_file
 from jobs.config import LearnSettings, Settings, StoreSettings
 from jobs.history import learn
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
-from tests.support.history import BEGIN, simulate_history
+from tests.support.functions.history import BEGIN, simulate_history
 
 pytestmark = pytest.mark.slow
 
@@ -80,6 +80,7 @@ def node_rows(nodes, at):
     return named.append_column("at", pa.array([at] * nodes.num_rows, pa.timestamp("us", "UTC")))
 
 
+@pytest.mark.extended
 def test_nodes_imported_later_are_picked_up(example, offline):
     rows, _ = example
     offline.put(with_nulls(rows, "node", range(len(rows))))
@@ -90,6 +91,7 @@ def test_nodes_imported_later_are_picked_up(example, offline):
     assert outcome.pairs["observed"] > 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("places", [range(10, 13), range(-13, -10)])
 def test_a_few_imported_nodes_are_picked_up_in_old_and_open_slices(example, offline, places):
     rows, _ = example
@@ -101,6 +103,7 @@ def test_a_few_imported_nodes_are_picked_up_in_old_and_open_slices(example, offl
     assert offline.learn().message.startswith("nothing new since model 2 was learned")
 
 
+@pytest.mark.extended
 def test_node_types_added_to_activations_are_picked_up(example, offline):
     rows, _ = example
     offline.put(rows)
@@ -111,6 +114,7 @@ def test_node_types_added_to_activations_are_picked_up(example, offline):
     assert offline.types() == {"t2"}
 
 
+@pytest.mark.extended
 def test_imported_node_types_are_picked_up(example, offline):
     rows, nodes = example
     offline.put(rows)
@@ -121,6 +125,7 @@ def test_imported_node_types_are_picked_up(example, offline):
     assert offline.learn().message.startswith("nothing new since model 2 was learned")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("collected", [False, True])
 def test_period_of_imported_data_ends_at_the_last_activation(example, offline, collected):
     """36 hours after the last activation, a two-day period covers 12 hours of collected data or 48 of imported."""

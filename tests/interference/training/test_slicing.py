@@ -1,8 +1,9 @@
 """Where a history is cut into slices, and how much each fit reads."""
 
 import numpy as np
+import pytest
 
-from featurestore.store.training_data import Histogram
+from featurestore.store.reads.training_data import Histogram
 from interference.registry.slices import Slice
 from interference.training.slicing import cut_slices
 
@@ -25,8 +26,17 @@ def test_a_slice_lasts_three_days_or_up_to_fourteen_in_a_quiet_cluster():
 
 
 def test_the_row_limit_cuts_at_full_hours():
-    assert cut(histogram(range(5), 100), max_rows=250) == [(0, 2), (2, 4), (4, 5)]
+    """A fit also reads the hour before its slice and the start of the next hour."""
+    assert cut(histogram(range(7), 100), max_rows=450) == [(0, 3), (3, 5), (5, 7)]
     assert cut(histogram(range(2), 100), max_rows=1) == [(0, 1), (1, 2)]
+
+
+@pytest.mark.parametrize("max_rows", range(2_500, 4_000, 250))
+def test_runs_that_cross_a_cut_do_not_push_a_slice_over_the_limit(max_rows):
+    """Such a slice would be halved and sampled like a busy hour."""
+    start = np.arange(600) * HOUR // 12
+    history = Histogram(start, np.full(len(start), 50), start + HOUR // 4)
+    assert max(part.rows for part in cut_slices(history, (), 99 * HOUR, max_rows)) <= max_rows
 
 
 def test_final_slices_and_the_future_are_left_out():

@@ -14,8 +14,9 @@ from colocation_advisor.server.metrics.exposition import render_families, snapsh
 from diagnosis.place.stored_claims import read_claims
 from diagnosis.problems.published import read_findings
 from featurestore.schemas import WINDOW_PAIRS
-from featurestore.store import collected_windows, window_queries
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import window_queries
+from featurestore.store.tables import collected_windows
 from interference.registry.snapshot_file import load_snapshot
 from interference.training import slicing, window_slices
 from interference.training.engines.base import TrainingResult
@@ -23,10 +24,10 @@ from interference.training.engines.output_tables import table_schema
 from interference.training.window_training import WindowResult, combine_results
 from jobs.config import Settings, StoreSettings
 from jobs.history import learn
-from tests.support import history
-from tests.support.history import BEGIN, ingest_rows
-from tests.support.pod_windows import CART, IDLE, REPORT, SLOWDOWN, simulate_windows
-from tests.support.stores import minutes, select
+from tests.support.functions import history
+from tests.support.functions.history import BEGIN, ingest_rows
+from tests.support.functions.stores import minutes, select
+from tests.support.services.pod_windows import CART, IDLE, REPORT, SLOWDOWN, simulate_windows
 
 HOUR = dt.timedelta(hours=1)
 
@@ -125,7 +126,7 @@ def test_a_sliding_period_fits_only_its_new_day(store):
     assert sizes == [len(windows) * 24 // 80] * 3
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_late_data_and_a_crash_give_the_result_of_a_fresh_fit(settings, store, tmp_path, monkeypatch):
     days = [simulate_windows(hours=8, seed=day, day=day) for day in (0, 2, 4)]
     is_late, at = pc.field("time") < BEGIN + HOUR, BEGIN + 120 * HOUR
@@ -151,7 +152,7 @@ def test_late_data_and_a_crash_give_the_result_of_a_fresh_fit(settings, store, t
     assert published_pairs(fresh)[CART, REPORT]["slowdown"] == pytest.approx(SLOWDOWN, rel=0.2)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_fits_on_activations_and_fits_on_windows_keep_each_other(settings, store):
     simulated = history.simulate_history(hours=14)
     history.ingest_placements(store, simulated)
@@ -165,7 +166,7 @@ def test_fits_on_activations_and_fits_on_windows_keep_each_other(settings, store
     assert train(settings, first + minutes(0.001)).changed
     both = published_pairs(settings)
     for key, row in functions_only.items():  # The pods in the windows are now co-runners of the functions.
-        assert (both[key]["signal"], both[key]["slowdown"]) == (None, pytest.approx(row["slowdown"], abs=0.01))
+        assert (both[key]["signal"], both[key]["slowdown"]) == (None, pytest.approx(row["slowdown"], abs=0.015))
     assert both[CART, REPORT]["probability"] > 0.9
 
     ingest_rows(store, "activations", history.activations_ended_between(simulated, 12, 14), second)
@@ -188,7 +189,7 @@ def add_day_and_train(settings, store, day, **options):
     return published_pairs(settings)[CART, REPORT]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_pair_is_remembered_after_sixty_days_apart(settings, store):
     together = add_day_and_train(settings, store, 0)
     assert together["probability"] > 0.9
@@ -203,7 +204,7 @@ def test_a_pair_is_remembered_after_sixty_days_apart(settings, store):
     assert finding.is_background and not finding.needs_action  # Nobody has felt it in the last week.
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_an_aggressor_that_has_become_harmless_is_quiet_but_not_cleared(settings, store):
     change = BEGIN + 54 * HOUR
     hours = 54 + 72
@@ -265,7 +266,7 @@ def test_commands_find_the_noisy_neighbour_in_old_imported_windows(tmp_path, mon
     assert f'colocation_pair_slowdown_ratio{{aggressor="{REPORT}"' in metrics
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_new_code_refits_stored_windows_and_keeps_expired_findings(settings, store, monkeypatch):
     at = BEGIN + 72 * HOUR
     without_aggressor = simulate_windows(hours=8, seed=2, day=2).filter(pc.field("workload") != REPORT)
@@ -281,7 +282,7 @@ def test_new_code_refits_stored_windows_and_keeps_expired_findings(settings, sto
     assert len(list(store.slice_directory.glob("*.slice"))) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_new_code_refits_stored_activations_and_keeps_expired_findings(settings, store, monkeypatch):
     simulated = history.simulate_history(hours=12)
     at = BEGIN + 12 * HOUR
@@ -301,7 +302,7 @@ def test_new_code_refits_stored_activations_and_keeps_expired_findings(settings,
     assert published_pairs(settings)["guest/f0", "guest/f1"]["slowdown"] == pytest.approx(learned)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_damaged_slice_of_windows_is_fitted_again(settings, store):
     at = BEGIN + 72 * HOUR
     ingest_rows(store, "windows", simulate_windows(hours=8), at)

@@ -17,11 +17,11 @@ import pytest
 from duckdb import DuckDBPyConnection
 
 from featurestore.records.trials import Trial, TrialResult
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.trial.analysis import CUT_SHORT, FUTURE_DATA, WAITING, analyze_trial, find_harmed_namespaces
 from interference.trial.design import choose_design
 from interference.trial.scoring import NO_REFERENCE, NO_SIGNAL, NOT_STARTED
-from tests.support.stores import select
+from tests.support.functions.stores import select
 
 pytestmark = pytest.mark.slow
 
@@ -270,6 +270,7 @@ def test_switchback_scores_the_second_half_of_periods_in_its_namespace(history: 
     assert "100% of the pods live longer than half a period" in result.reason
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("enrolled", "slow", "expected"),
     [

@@ -5,9 +5,9 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
-from benchmarks.simulation import extremes
 from featurestore.records.hourly_loss import CLAIM_COLUMN, Claim
 from interference.windows.analysis import WindowAnalysis, analyze_windows
+from testbed.simulation import extremes
 from tests.support.window_model import pod, service, to_windows
 
 pytestmark = pytest.mark.slow
@@ -54,6 +54,7 @@ def analyze_never_idle(base_cores, at_base, in_bursts, replicas):
     return pair
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize("replicas", [1, 3])
 @pytest.mark.parametrize("base_cores", [2.0, 4.5])
 @pytest.mark.parametrize("slowdown", [0.8, 3.0])

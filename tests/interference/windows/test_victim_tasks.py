@@ -7,10 +7,10 @@ import pandas as pd
 import pyarrow.compute as pc
 import pytest
 
-from benchmarks.simulation.services import Scenario, simulate_services
 from interference.windows import victim_tasks
 from interference.windows.analysis import fit_panel
 from interference.windows.panel.panel import build_panel
+from testbed.simulation.services import Scenario, simulate_services
 
 
 @pytest.mark.parametrize("n_groups", [1, 2, 3, 9])

@@ -18,7 +18,7 @@ from jobs.certificates.rotate import (
     CertificateSet,
     rotate_certificates,
 )
-from tests.support.http_server import Reply, serve_http
+from testbed.fakes.http_server import Reply, serve_http
 
 NOW = datetime(2026, 11, 1, 12, tzinfo=UTC)
 HOSTS = ("colocation-advisor.colocation-system.svc", "localhost")

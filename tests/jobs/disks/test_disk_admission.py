@@ -24,10 +24,10 @@ from jobs.disks.scheduler_extender import ExtenderArgs, prioritize_nodes
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.disks import PATHS
 from rules.view.policy_settings import Policy
-from tests.support.disks import capacity, claim, storage_classes
-from tests.support.kube_api import KubeApi, serving
-from tests.support.scenarios import NOW, Scenario, node, pod, running_pod
-from tests.support.service import review as reviewed
+from testbed.fakes.admission_reviews import review as reviewed
+from testbed.fakes.kube_api import KubeApi, serving
+from testbed.fakes.scenarios import NOW, Scenario, node, pod, running_pod
+from tests.support.requirements.disks import capacity, claim, storage_classes
 
 WORLD = Scenario([node(name) for name in "ABC"], functions=("guest/hello",))
 CLAIMS = "/api/v1/namespaces/ow/persistentvolumeclaims"

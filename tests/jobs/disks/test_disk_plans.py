@@ -11,8 +11,8 @@ import yaml
 from colocation_advisor.cli import main
 from colocation_advisor.report.recommendation import evaluate_manifest
 from featurestore.snapshot import TABLES as SNAPSHOT_TABLES
-from featurestore.store.database import Store
-from featurestore.store.ingest import ingest
+from featurestore.store.engine.database import Store
+from featurestore.store.writes.ingest import ingest
 from interference.registry.snapshot_builder import publish_snapshot
 from jobs.config import Settings, StoreSettings
 from jobs.disks.inputs import inventory_from_snapshot, read_pods, with_objects
@@ -24,11 +24,11 @@ from pipeline.objects import disks as disk_parsing
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
 from rules.view.policy_settings import Policy
-from tests.support.disks import capacity, claim, pod, pod_with_volume, storage_classes
-from tests.support.kube_server import KubeServer
-from tests.support.scenarios import NOW as WORLDS_NOW
-from tests.support.scenarios import Scenario, node
-from tests.support.stores import NOON, select
+from testbed.fakes.kube_server import KubeServer
+from testbed.fakes.scenarios import NOW as WORLDS_NOW
+from testbed.fakes.scenarios import Scenario, node
+from tests.support.functions.stores import NOON, select
+from tests.support.requirements.disks import capacity, claim, pod, pod_with_volume, storage_classes
 
 NODE = {
     "kind": "Node",

@@ -26,8 +26,8 @@ from rules.disks.automatic_taints import PROVISIONAL
 from rules.disks.inventory import build_inventory
 from rules.disks.plan import plan_volumes
 from rules.disks.taints import TAINT, encode_taint, taint_of
-from tests.support.disks import capacity, claim, pod, pod_with_volume, storage_classes
-from tests.support.kube_api import KubeApi, serving
+from testbed.fakes.kube_api import KubeApi, serving
+from tests.support.requirements.disks import capacity, claim, pod, pod_with_volume, storage_classes
 
 ALLOWED = {"dedicated_namespaces": ("default",)}
 CAPACITIES_PATH, RESERVATIONS_PATH = api_paths.CAPACITIES.path(), api_paths.RESERVATIONS.path()

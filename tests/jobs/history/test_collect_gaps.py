@@ -12,18 +12,19 @@ import pytest
 
 from colocation_advisor.doctor import storage, usage_checks
 from colocation_advisor.server.metrics.pipeline_health import gap_metrics
-from featurestore.store import gaps, queries
-from featurestore.store.database import Store
-from featurestore.store.ingest import ingest
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import queries
+from featurestore.store.writes import gaps
+from featurestore.store.writes.ingest import ingest
 from jobs.config import Settings
 from jobs.history import collect
 from pipeline.collectors import nodes, placements
 from pipeline.function_names import FunctionIndex
 from pipeline.records import Batch, Gap, Listing, Period
 from pipeline.schemas import WINDOWS
-from tests.support.http_server import ReceivedRequest, Reply, serve_http
-from tests.support.openmetrics import MetricHistory, linear_counter
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from testbed.fakes.http_server import ReceivedRequest, Reply, serve_http
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from tests.support.services.openmetrics import MetricHistory, linear_counter
 
 #: A multiple of 300.
 T0 = 1_700_000_100
@@ -138,7 +139,7 @@ def test_watermark_waits_at_a_gap_while_collection_continues(installation):
     assert record(20, 25) == (at(40), at(40))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_running_pod_without_usage_is_retried_and_reported(installation):
     installation.add(placements.collect(listing(pod("near", "n1"), pod("far", "n2")), at(61)))
     with fake_usage({"near": 0}) as url:
@@ -155,7 +156,7 @@ def test_running_pod_without_usage_is_retried_and_reported(installation):
     assert (installation.watermark(), installation.gaps()) == (at(92), [])
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_pod_that_never_has_usage_is_given_up(installation):
     installation.add(placements.collect(listing(pod("near", "n1"), pod("crashing", "n1")), at(61)))
     with fake_usage({"near": 0}) as url:
@@ -213,6 +214,7 @@ def history(tmp_path_factory) -> Path:
     return metrics.write(tmp_path_factory.mktemp("history") / "history.txt")
 
 
+@pytest.mark.extended
 @pytest.mark.prometheus
 @needs_prometheus
 def test_real_prometheus_with_a_failing_remote_store_and_then_a_sample_limit(installation, history):
@@ -231,6 +233,7 @@ def test_real_prometheus_with_a_failing_remote_store_and_then_a_sample_limit(ins
     assert (max(installation.cpu("old")), min(installation.cpu("new"))) == (30, 35)
 
 
+@pytest.mark.extended
 @pytest.mark.prometheus
 @needs_prometheus
 def test_windows_are_not_ok_once_the_exporter_has_stopped(installation, tmp_path):

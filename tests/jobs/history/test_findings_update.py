@@ -10,17 +10,18 @@ import pytest
 
 from diagnosis.problems.published import NO_PLAN_NOTE, read_findings
 from featurestore.records.findings import Findings, SlowRollout
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.registry.snapshot_file import load_snapshot
 from jobs.config import Settings, client_factories
 from jobs.history import collect
 from jobs.history.findings_update import assess_and_publish
 from jobs.history.learn import run_training
 from pipeline.importers.frames import convert_windows
-from tests.support import kube_server, slow_afternoon
-from tests.support.history import BEGIN, ingest_rows
-from tests.support.plan_clusters import build_nodes, list_by_path, workload
-from tests.support.pod_windows import CART, REPORT, simulate_windows
+from testbed.fakes import kube_server
+from testbed.fakes.plan_clusters import build_nodes, list_by_path, workload
+from tests.support.functions.history import BEGIN, ingest_rows
+from tests.support.services import slow_afternoon
+from tests.support.services.pod_windows import CART, REPORT, simulate_windows
 
 pytestmark = pytest.mark.slow
 
@@ -44,6 +45,7 @@ def test_findings_are_published_after_an_error(settings: Settings, monkeypatch: 
     assert NO_PLAN_NOTE in findings.notes
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("mode", "is_restarted"), [("prefer", True), ("observe", False)])
 def test_plan_restarts_a_victim_only_if_the_webhook_would_place_it(tmp_path, mode, is_restarted):
     hog = "shop/deployment/hog"
@@ -61,6 +63,7 @@ def test_plan_restarts_a_victim_only_if_the_webhook_would_place_it(tmp_path, mod
     assert any(command.endswith("rollout restart deployment/cart") for command in commands) == is_restarted
 
 
+@pytest.mark.extended
 def test_only_the_job_after_an_unfinished_one_omits_the_manifests(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -76,6 +79,7 @@ def test_only_the_job_after_an_unfinished_one_omits_the_manifests(
         train(settings)
 
 
+@pytest.mark.extended
 def test_collections_extend_a_slow_revision_for_a_day_and_remember_it_afterwards(tmp_path: Path) -> None:
     """The revision began at minute 302. After 48 hours, its rollout is older than the windows that are read."""
     stored = slow_afternoon.train(tmp_path)

@@ -9,11 +9,11 @@ import pyarrow.parquet
 import pytest
 
 from colocation_advisor.cli import main
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from jobs.config import Settings
 from jobs.history import importing
 from pipeline.errors import BadInput
-from tests.support.stores import activations
+from tests.support.functions.stores import activations
 
 NOW = dt.datetime(2024, 6, 1, tzinfo=dt.UTC)
 START = 1714521600000  # 2024-05-01T00:00:00Z

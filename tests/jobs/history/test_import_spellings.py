@@ -1,6 +1,7 @@
 """Tests that a table gives the same rows however it was saved, or an error that names the line and the cause."""
 
 import datetime as dt
+import io
 import json
 from pathlib import Path
 
@@ -8,11 +9,12 @@ import pyarrow as pa
 import pyarrow.parquet
 import pytest
 
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from jobs.config import Settings
 from jobs.history.importing import import_files
 from pipeline.errors import BadInput
 from pipeline.importers.table_conversion import read_activations
+from pipeline.importers.table_spool import TableSpool
 from pipeline.importers.windows import read_windows
 
 NINE = dt.datetime(2026, 1, 5, 9, tzinfo=dt.UTC)
@@ -112,7 +114,7 @@ def test_reads_an_exact_exponent_among_full_times(tmp_path: Path) -> None:
 def test_rejects_id_that_a_spreadsheet_has_rounded(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text(f"activation_id,function,start,end\n1.23457E+31,guest/f,{TIME},{TIME}\n")
     with pytest.raises(BadInput, match=r"line 2: activation_id .*: has lost digits"):
-        read_activations(tmp_path / "a.csv")
+        read_activations(tmp_path / "a.csv", TableSpool(io.BytesIO()))
 
 
 def test_parquet_times_need_a_zone_unless_spark_wrote_them(tmp_path: Path) -> None:

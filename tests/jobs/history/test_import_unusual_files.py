@@ -7,11 +7,11 @@ import pyarrow as pa
 import pyarrow.parquet
 import pytest
 
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from jobs.config import Settings
 from jobs.history import importing
 from pipeline.errors import BadInput
-from tests.support.stores import activations
+from tests.support.functions.stores import activations
 
 NOW = dt.datetime(2024, 6, 1, tzinfo=dt.UTC)
 SINCE, UNTIL = dt.datetime(1970, 1, 1, tzinfo=dt.UTC), dt.datetime(2100, 1, 1, tzinfo=dt.UTC)

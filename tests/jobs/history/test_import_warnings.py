@@ -5,7 +5,7 @@ import datetime as dt
 import pytest
 
 from colocation_advisor.cli import main
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from jobs.config import Settings
 from jobs.history import importing
 from pipeline.errors import BadInput

@@ -7,15 +7,18 @@ import pyarrow.csv
 import pyarrow.parquet
 import pytest
 
-from featurestore.store import imported_pods, queries, training_data
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import imported_pods, training_data
+from featurestore.store.tables import queries
 from jobs.config import Settings, StoreSettings
 from jobs.history import importing, learn
+from jobs.history.housekeeping import apply_retention
 from jobs.history.parquet_export import export_parquet
 from pipeline.errors import BadInput
 from pipeline.importers.windows import read_windows
 from pipeline.records import Period
-from tests.support.stores import select
+from tests.support.functions import traces
+from tests.support.functions.stores import select
 
 NOW = dt.datetime(2026, 12, 1, tzinfo=dt.UTC)
 START = dt.datetime(2026, 1, 5, tzinfo=dt.UTC)
@@ -148,7 +151,7 @@ def test_windows_of_function_pods_are_usage_samples(run_import, store):
     assert store.read(lambda con: imported_pods.read_usage_step(con, "c1")) == dt.timedelta(seconds=20)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_placements_imported_after_training_give_activations_a_node_and_its_type(run_import, settings, store):
     run_import("activations", ACTIVATIONS)
     learn.run_training(settings, "c1", now=lambda: NOW)
@@ -186,6 +189,25 @@ def test_an_import_warns_of_rows_that_are_about_to_expire(run_import):
     assert run_import("windows", text, now=NOW + dt.timedelta(days=20)).notes == ()
     [note] = run_import("windows", text + windows("b", 0, 60), now=NOW + dt.timedelta(days=29)).notes
     assert "2 rows" in note and "store.retention" in note
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "text", "days"),
+    [
+        ("activations", traces.request(traces.resource(), traces.span(1)), 29),
+        ("activations", f"activation_id,function,start,end\na,guest/a,{START_MS},{START_MS + 1}\n", 29),
+        ("placements", f"pod,node,workload,start,end\np,n1,a,{START_MS},{START_MS + 1}\n", 89),
+    ],
+    ids=["traces", "activations", "placements"],
+)
+def test_other_imports_warn_of_expiring_rows_too(run_import, settings, store, kind, text, days):
+    run_import(kind, text)
+    later = NOW + dt.timedelta(days=days)
+    is_warned = any("store.retention" in note for note in run_import(kind, text, now=later).notes)
+    deleted = apply_retention(settings, store, later + dt.timedelta(days=2))
+    assert is_warned == bool(deleted[kind])
+    assert is_warned or kind == "placements"  # An import renews a placement.
 
 
 @pytest.mark.slow

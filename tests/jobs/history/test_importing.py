@@ -8,12 +8,14 @@ import pyarrow as pa
 import pyarrow.parquet
 import pytest
 
-from featurestore.store import ingest, queries, training_data
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import training_data
+from featurestore.store.tables import queries
+from featurestore.store.writes import ingest
 from jobs.config import Settings
 from jobs.history import importing
 from pipeline.errors import BadInput
-from tests.support.stores import activations
+from tests.support.functions.stores import activations
 
 NOW = dt.datetime(2024, 6, 1, tzinfo=dt.UTC)
 SINCE, UNTIL = dt.datetime(1970, 1, 1, tzinfo=dt.UTC), dt.datetime(2100, 1, 1, tzinfo=dt.UTC)
@@ -497,7 +499,7 @@ def test_real_activation_records(run_import, real, store):
 def test_an_interrupted_import_stores_nothing(run_import, file, store, monkeypatch):
     run_import("activations", file("a.csv", HEAD + rows("a,1,")))
     monkeypatch.setattr(ingest, "ACTIVATIONS_PER_TRANSACTION", 1)
-    monkeypatch.setattr("featurestore.store.imported_pods.link_functions", Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr("featurestore.store.reads.imported_pods.link_functions", Mock(side_effect=KeyboardInterrupt))
     with pytest.raises(KeyboardInterrupt):
         run_import("activations", file("b.csv", HEAD + rows("a,1,n1", "b,2,n1", "c,3,n1")))
     assert store.read(lambda con: con.execute("SELECT activation_id, node FROM activations").fetchall()) == [

@@ -12,9 +12,10 @@ import pytest
 from colocation_advisor.cli import main
 from colocation_advisor.doctor import check_runner
 from colocation_advisor.report.pair_evidence import explain
-from featurestore.store import queries, regions, training_data
-from featurestore.store.database import Store
-from featurestore.store.ingest import ingest
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import training_data
+from featurestore.store.tables import queries, regions
+from featurestore.store.writes.ingest import ingest
 from interference.registry import models, snapshot_file
 from jobs.config import Settings, StoreSettings
 from jobs.history import learn
@@ -26,7 +27,7 @@ from pipeline.schemas import TABLES
 from rules.plugins.no_history import has_history
 from rules.view.view import load_view
 from tests.pipeline.collectors.test_regions_collector import STATUS, listing, resource
-from tests.support.history import BEGIN, TIME, ingest_history, simulate_history
+from tests.support.functions.history import BEGIN, TIME, ingest_history, simulate_history
 
 NOW = BEGIN + dt.timedelta(hours=36)
 
@@ -73,7 +74,7 @@ def test_training_publishes_a_snapshot(settings, store):
     assert view.latency.medians.rows_of(function).stop > view.latency.medians.rows_of(function).start
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_model_records_its_reason_and_window(settings, store):
     ingest_history(store, simulate_history(slowdown=0.6))
     first = learn.run_training(settings, "c1", now=lambda: NOW, store=store)
@@ -90,7 +91,7 @@ def test_model_records_its_reason_and_window(settings, store):
     assert newest.metrics["training_rows"] == second.training_rows
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_run_without_new_data_reports_the_existing_model(settings, store):
     ingest_history(store, simulate_history(slowdown=0.6))
     at = NOW + dt.timedelta(days=2)  # all partitions are complete by then
@@ -116,7 +117,7 @@ def set_usage_watermark(store, at):
     store.write(lambda con: queries.advance_watermark(con, "c1", "windows", "", at))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_resource_usage_is_stored_once(settings, store):
     simulated = simulate_history(hours=4, cold_share=0)
     ingest_history(store, simulated)
@@ -142,7 +143,7 @@ def test_resource_usage_is_stored_once(settings, store):
     assert stored_usage(store).equals(stored)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_late_usage_samples_fill_in_missing_values(settings, store):
     simulated = simulate_history(hours=4, cold_share=0)
     late = BEGIN + dt.timedelta(hours=3)
@@ -162,7 +163,7 @@ def test_late_usage_samples_fill_in_missing_values(settings, store):
     assert after[~missing].equals(before[~missing])
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_late_activations_share_usage_with_stored_ones(settings, store):
     simulated = simulate_history(hours=4)
     whole = usage_from_single_run(settings, simulated)
@@ -206,7 +207,7 @@ def test_empty_history_is_reported_without_an_error(settings, store):
     assert snapshot_file.load_snapshot(settings.store.snapshot)["pairs"].num_rows == 0
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_reports_activations_without_placements(settings, store):
     simulated = simulate_history(hours=2)
     batch = Batch("activations", rows=pa.Table.from_pylist(simulated.activations.to_pylist(), TABLES["activations"]))
@@ -236,7 +237,7 @@ def test_unwritable_snapshot_error_names_the_path(settings, store, tmp_path):
         learn.run_training(changed_settings, "c1", now=lambda: NOW, store=store)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_pinned_model_stays_active(settings, store):
     simulated = simulate_history(hours=4)
     ingest_history(store, simulated)
@@ -306,7 +307,7 @@ def ingest_with_drains(store, simulated, nodes_of_pe="guest/f0", few=3):
     return len(spans)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_region_that_drains_slower_next_to_a_function_is_its_victim(settings, store, tmp_path, capsys):
     count = ingest_with_drains(store, simulate_history(slowdown=0.6, hours=24))
     learn.run_training(settings, "c1", now=lambda: NOW, store=store)

@@ -8,12 +8,12 @@ import pytest
 from pyarrow import dataset, fs
 
 from colocation_advisor.cli import main
-from featurestore.store.database import Store
-from tests.support import ports
-from tests.support.history import BEGIN, ingest_rows
-from tests.support.pod_windows import simulate_windows
-from tests.support.processes import terminating
-from tests.support.stores import put_pages, record, write_page
+from featurestore.store.engine.database import Store
+from testbed.programs import ports
+from testbed.programs.processes import terminating
+from tests.support.functions.history import BEGIN, ingest_rows
+from tests.support.functions.stores import put_pages, record, write_page
+from tests.support.services.pod_windows import simulate_windows
 
 pytestmark = pytest.mark.slow
 
@@ -43,6 +43,7 @@ def store(tmp_path, monkeypatch):
     return store
 
 
+@pytest.mark.extended
 def test_a_second_export_replaces_the_first(options, store, tmp_path):
     url = f"s3://history/tables{options}"
     assert main(["export", "parquet", url]) == 0

@@ -15,15 +15,15 @@ import pytest
 
 from colocation_advisor.cli import main
 from featurestore.schemas import EXPORT_TABLES
-from featurestore.store import training_data
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.reads import training_data
 from interference.training.function_training import read_declarations
 from jobs.history.parquet_export import export_parquet
 from pipeline.errors import BadInput
 from pipeline.hive_partitions import NULL_PARTITION
 from pipeline.records import Period
 from tests.support.full_disk import limit_file_size
-from tests.support.history import BEGIN, ingest_history, simulate_history
+from tests.support.functions.history import BEGIN, ingest_history, simulate_history
 
 CLUSTER = "edge/1 north"
 SPAN = Period(BEGIN - timedelta(days=2), BEGIN + timedelta(days=30))
@@ -144,7 +144,7 @@ def test_exports_last_day_of_year_9999(tmp_path: Path) -> None:
 KILLED = """
 import os, signal, sys
 from pathlib import Path
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from jobs.history import parquet_export as parquet
 from jobs.history.export_targets import _LocalDirectory
 put, seen = _LocalDirectory.replace, []
@@ -236,6 +236,7 @@ def test_command_reports_partitions(
     assert f"{tmp_path}/file" in capsys.readouterr().err
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize("command", [["export", "parquet", "to"], ["learn"]])
 @pytest.mark.slow
 def test_commands_report_corrupt_store_in_one_line(

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from featurestore.store.database import Store
-from featurestore.store.queries import list_stored_clusters
+from featurestore.store.engine.database import Store
+from featurestore.store.tables.queries import list_stored_clusters
 from interference.registry import snapshot_file
 from jobs.config import ClusterSettings, Settings
 from jobs.history import importing, learn
 from pipeline.errors import BadInput
-from tests.support.history import ingest_history, simulate_history
+from tests.support.functions.history import ingest_history, simulate_history
 
 pytestmark = pytest.mark.slow
 

@@ -22,10 +22,12 @@ import pytest
 from colocation_advisor.cli.common import read_snapshot
 from colocation_advisor.cli.main import main
 from colocation_advisor.doctor import storage
-from featurestore.store import control_store, decision_spool, queries, recovery
-from featurestore.store.control_store import ControlStore
-from featurestore.store.database import Store
-from featurestore.store.decisions import Decision
+from featurestore.store.engine import control_store, recovery
+from featurestore.store.engine.control_store import ControlStore
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import queries
+from featurestore.store.tables.decisions import Decision
+from featurestore.store.writes import decision_spool
 from interference.registry import slices
 from interference.registry.snapshot_file import load_snapshot
 from jobs.config import Settings, StoreSettings
@@ -33,8 +35,8 @@ from jobs.history import learn
 from jobs.history.backup import restore_backup, write_backup
 from jobs.history.damaged_files import find_kept_files
 from pipeline.errors import BadInput, CorruptFileError
-from tests.support.history import BEGIN, ingest_history, simulate_history
-from tests.support.stores import select
+from tests.support.functions.history import BEGIN, ingest_history, simulate_history
+from tests.support.functions.stores import select
 
 pytestmark = pytest.mark.slow
 
@@ -194,6 +196,7 @@ def test_damaged_snapshot_is_kept_and_rebuilt(intact, damaged_copies):
         load_snapshot(directory / SNAPSHOT)
 
 
+@pytest.mark.extended
 def test_damaged_slice_is_reported_kept_and_replaced(intact, damaged_copies):
     part, *_ = Store(intact / DATABASE).read(lambda con: slices.list_slices(con, "c1", "activations"))
     for number, directory in enumerate(damaged_copies(intact, f"*.slices/{part.fingerprint}.slice")):
@@ -259,7 +262,7 @@ def test_damaged_or_foreign_archive_changes_nothing(copy):
 #: Adds pairs of rows, one pair per transaction, until it is stopped.
 WRITER = """
 import sys, time
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 while True:
     Store(sys.argv[1]).write(lambda con: con.execute("INSERT INTO watermarks SELECT 'w','','', now() FROM range(2)"))
     print(flush=True)
@@ -295,6 +298,7 @@ def test_backup_and_restore_work_while_another_process_writes(copy, repository):
     assert (select(Store(settings.path), query), read_documents(copy)) == ([(0, True)], DOCUMENTS)
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize("loss", ["volume", "cluster"])
 def test_a_backup_with_less_history_keeps_the_earlier_one(tmp_path, monkeypatch, loss):
     monkeypatch.chdir(tmp_path)

@@ -14,15 +14,16 @@ import yaml
 from colocation_advisor.cli import main, sql_output
 from colocation_advisor.cli.output import Format, render_rows
 from featurestore.records.hourly_loss import NO_LOSS
-from featurestore.store import analyst_views, database
-from featurestore.store.analyst_views import VIEW_NAMES, VIEWS
-from featurestore.store.database import Store
+from featurestore.store.engine import database
+from featurestore.store.engine.database import Store
+from featurestore.store.views import analyst_views
+from featurestore.store.views.analyst_views import VIEW_NAMES, VIEWS
 from jobs.history.sql_access import export_duckdb, open_query
 from pipeline.errors import TemporaryError
-from tests.support.history import BEGIN, ingest_rows
-from tests.support.pod_windows import CART, REPORT, simulate_windows
-from tests.support.processes import terminating
-from tests.support.stores import put_pages, record, select, write_page
+from testbed.programs.processes import terminating
+from tests.support.functions.history import BEGIN, ingest_rows
+from tests.support.functions.stores import put_pages, record, select, write_page
+from tests.support.services.pod_windows import CART, REPORT, simulate_windows
 
 pytestmark = pytest.mark.slow
 
@@ -63,6 +64,7 @@ def collect(store):
     ingest_rows(store, "windows", simulate_windows(3, day=1), BEGIN)
 
 
+@pytest.mark.extended
 def test_views_hold_the_results_and_the_history(store, tmp_path, capsys):
     def sql(*arguments):
         capsys.readouterr()
@@ -126,6 +128,7 @@ def test_only_the_views_that_a_query_reads_are_copied(store, monkeypatch, query,
         assert copied == expected
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize(
     "query",
     [
@@ -201,6 +204,7 @@ def test_json_and_yaml_keep_every_value(store, capsys, monkeypatch, output, pars
     assert parse(capsys.readouterr().out) == []
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize("output", ["csv", "json", "yaml"])
 @pytest.mark.parametrize("column", ["range", "[range]"])
 def test_a_query_ends_without_an_error_when_its_reader_stops(store, output, column):

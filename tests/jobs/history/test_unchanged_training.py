@@ -9,13 +9,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
 from interference.registry.snapshot_file import load_snapshot
 from jobs.config import Settings, StoreSettings
 from jobs.history import findings_update, unchanged_training
 from jobs.history.learn import run_training
-from tests.support.history import BEGIN, ingest_history, ingest_rows, simulate_history
-from tests.support.pod_windows import simulate_windows
+from tests.support.functions.history import BEGIN, ingest_history, ingest_rows, simulate_history
+from tests.support.services.pod_windows import simulate_windows
 
 pytestmark = pytest.mark.slow
 
@@ -84,6 +84,7 @@ def test_a_skipped_training_reports_and_publishes_what_a_real_one_does(settings)
         assert name == "health" or table.to_pylist() == published[name].to_pylist(), name
 
 
+@pytest.mark.extended
 def test_the_report_of_only_windows_is_the_same_too(tmp_path):
     settings = configure(tmp_path)
     ingest_rows(Store(settings.store.path), "windows", simulate_windows(3, slowdown=0.1), BEGIN)
@@ -118,6 +119,7 @@ def test_other_settings_other_code_and_a_full_fit_are_not_skipped(settings, monk
     assert not is_skipped(settings)
 
 
+@pytest.mark.extended
 def test_the_clock_matters_until_the_data_is_older_than_the_training_period(settings):
     assert not is_skipped(settings, NOW + timedelta(hours=1))
     assert not is_skipped(settings, BEGIN + timedelta(hours=6))
@@ -152,6 +154,7 @@ def test_a_failed_assessment_is_repeated(settings, monkeypatch):
     assert not is_skipped(settings)
 
 
+@pytest.mark.extended
 def test_a_skipped_training_loads_no_estimator(settings):
     program = (
         "import sys\nfrom colocation_advisor.cli import main\nassert main(['learn']) == 0\n"

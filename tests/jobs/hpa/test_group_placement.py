@@ -6,10 +6,10 @@ from typing import Any
 
 import httpx
 
-from tests.support.intents import allocatable, create_parents, meta
-from tests.support.sample_snapshot import node_row, placement_row
+from testbed.fakes.snapshots import snapshot
+from tests.support.requirements.intents import allocatable, create_parents, meta
 from tests.support.service import AT, FakeBackend, serve_app
-from tests.support.snapshots import snapshot
+from tests.support.services.sample_snapshot import node_row, placement_row
 
 GROUP = "/v2/projects/p1/composite-apps/ca1/v1/deployment-intent-groups/dig1"
 

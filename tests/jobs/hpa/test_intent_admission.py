@@ -16,18 +16,18 @@ from colocation_advisor.server.state.snapshot_loader import ServingState
 from colocation_advisor.server.webhook.advisor import Advisor
 from colocation_advisor.server.webhook.decider import Decider
 from colocation_advisor.server.webhook.handler import AdmissionHandler, AdmissionResult
-from featurestore.store.control_store import ControlStore
+from featurestore.store.engine.control_store import ControlStore
 from jobs.hpa.intent_store import IntentStore, IntentWatcher
 from pipeline.records import Node
 from rules.hpa.plugin import candidate_owners
 from rules.view.policy_settings import Policy
 from rules.view.view import View
+from testbed.fakes.admission_reviews import encode_json
+from testbed.fakes.admission_reviews import review as reviewed
+from testbed.fakes.scenarios import NOW, Scenario, node
 from tests.support import pod_validation
-from tests.support.intents import allocatable, label, meta
 from tests.support.metrics import InspectableCounters
-from tests.support.scenarios import NOW, Scenario, node
-from tests.support.service import encode_json
-from tests.support.service import review as reviewed
+from tests.support.requirements.intents import allocatable, label, meta
 
 GPU = "nvidia.com/gpu"
 PARENTS = {

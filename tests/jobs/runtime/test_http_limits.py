@@ -13,7 +13,8 @@ import pytest
 
 from jobs.runtime import http_limits
 from jobs.runtime.http_limits import MAX_BODY_BYTES, MAX_REVIEW_BYTES
-from tests.support.service import FakeBackend, encode_json, review, serve_app
+from testbed.fakes.admission_reviews import encode_json, review
+from tests.support.service import FakeBackend, serve_app
 
 pytestmark = pytest.mark.slow
 

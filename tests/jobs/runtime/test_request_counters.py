@@ -5,7 +5,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from featurestore.store.control_store import ControlStore
+from featurestore.store.engine.control_store import ControlStore
 from jobs.runtime.request_counters import LATENCY_BUCKETS, ServerCounters
 from tests.support.metrics import key, samples
 from tests.support.service import FakeBackend, serve_app

@@ -14,7 +14,7 @@ from rules.recommend import recommend
 from rules.request_builder import build_request
 from rules.runner_interface import RuleCalls, RuleResults
 from rules.view.policy_settings import Policy
-from tests.support.scenarios import Scenario, node, pod, running_pod
+from testbed.fakes.scenarios import Scenario, node, pod, running_pod
 
 
 def advice(name: str) -> Advice:

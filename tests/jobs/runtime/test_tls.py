@@ -10,8 +10,9 @@ import pytest
 
 from jobs.runtime.tls import ReloadingContext
 from pipeline.errors import BadInput
-from tests.support.certificate_authority import CertificateAuthority
-from tests.support.service import FakeBackend, encode_json, review, serve_app
+from testbed.fakes.admission_reviews import encode_json, review
+from testbed.programs.certificate_authority import CertificateAuthority
+from tests.support.service import FakeBackend, serve_app
 
 pytestmark = pytest.mark.external("openssl")
 

@@ -12,11 +12,11 @@ from colocation_advisor.cli import main
 from interference.registry import snapshot_file
 from jobs.config import load_settings
 from jobs.scheduler import republish
-from tests.support.kube_objects import node
+from testbed.fakes.kube_objects import node
+from testbed.fakes.snapshots import snapshot
+from testbed.programs.waiting import wait_until
+from tests.support.pages.serving import TIMEOUT_S, run_supervisor, write_config
 from tests.support.service import AT
-from tests.support.serving import TIMEOUT_S, run_supervisor, write_config
-from tests.support.snapshots import snapshot
-from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
 
@@ -31,7 +31,7 @@ def config(tmp_path: Path) -> Path:
     return file
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_unreadable_snapshot_is_rebuilt(config: Path) -> None:
     (config.parent / "store.snapshot").write_bytes(b"COLOSNP1 of a former version")
     with run_supervisor(config) as served:
@@ -40,7 +40,7 @@ def test_unreadable_snapshot_is_rebuilt(config: Path) -> None:
         assert served.log().count("rebuilt the unreadable snapshot") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_snapshot_is_kept_if_readable_or_without_a_store(config: Path) -> None:
     path = config.parent / "store.snapshot"
     snapshot_file.write_snapshot(snapshot(AT, {}, version="mine"), path)

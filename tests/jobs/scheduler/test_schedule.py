@@ -16,8 +16,8 @@ from jobs.scheduler import processes, schedule
 from jobs.scheduler.processes import ExitStatus
 from jobs.scheduler.schedule import ScheduledJob, Scheduler, job_names
 from jobs.scheduler.status_writer import StatusWriter, job_outcome
-from tests.support.processes import is_alive
-from tests.support.waiting import wait_until
+from testbed.programs.processes import is_alive
+from testbed.programs.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
 

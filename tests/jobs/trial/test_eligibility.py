@@ -13,8 +13,8 @@ from featurestore.records.trials import Trial
 from interference.registry import snapshot_file
 from jobs.config import Settings
 from jobs.trial.eligibility import check_eligibility
-from tests.support.sample_snapshot import AGGRESSOR, VICTIM, make_sample_snapshot, placement_row
-from tests.support.snapshots import snapshot
+from testbed.fakes.snapshots import snapshot
+from tests.support.services.sample_snapshot import AGGRESSOR, VICTIM, make_sample_snapshot, placement_row
 
 SEARCH, ENCODER = "shop/deployment/search", "batch/deployment/encoder"
 

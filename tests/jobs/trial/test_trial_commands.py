@@ -11,14 +11,13 @@ import httpx
 import pytest
 from duckdb import DuckDBPyConnection
 
-from benchmarks.trial.crowded_cluster import START, Crowd, simulate, write_run
 from colocation_advisor.cli.main import main
 from colocation_advisor.doctor import storage
 from colocation_advisor.server.auth import Token
 from colocation_advisor.server.main import Worker
 from featurestore.records.trials import Trial, TrialResult
-from featurestore.store.control_store import ControlStore, dump_control_store, restore_control_store
-from featurestore.store.database import Store
+from featurestore.store.engine.control_store import ControlStore, dump_control_store, restore_control_store
+from featurestore.store.engine.database import Store
 from interference.registry import snapshot_file
 from interference.registry.snapshot_builder import publish_snapshot
 from jobs.config import Settings, load_settings
@@ -26,13 +25,15 @@ from jobs.history import housekeeping
 from jobs.trial.assignment import draw_enrolment
 from jobs.trial.lifecycle import TrialOptions, start_trial
 from jobs.trial.trial_store import list_trials, put_result
-from tests.support.kube_api import KubeApi
-from tests.support.plan_clusters import build_nodes
-from tests.support.sample_snapshot import LABELS, make_sample_snapshot, node_row
-from tests.support.sample_trials import sample_result
-from tests.support.service import FakeBackend, review, serve_app
-from tests.support.stores import select
-from tests.support.trial_evidence import store_pending_advised_pods
+from testbed.fakes.admission_reviews import review
+from testbed.fakes.kube_api import KubeApi
+from testbed.fakes.plan_clusters import build_nodes
+from testbed.simulation.crowded_cluster import START, Crowd, simulate, write_run
+from tests.support.functions.stores import select
+from tests.support.service import FakeBackend, serve_app
+from tests.support.services.sample_snapshot import LABELS, make_sample_snapshot, node_row
+from tests.support.services.sample_trials import sample_result
+from tests.support.services.trial_evidence import store_pending_advised_pods
 
 Colocate = Callable[[str], Any]
 
@@ -320,7 +321,7 @@ def start_harmful_trial(cluster: str = "c1") -> None:
     store_pending_advised_pods(Store(Settings().store.path), trial)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_restore_continues_a_trial_and_never_lifts_a_halt(
     colocate: Colocate, capsys: pytest.CaptureFixture[str]
 ) -> None:

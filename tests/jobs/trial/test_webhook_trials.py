@@ -20,8 +20,8 @@ from colocation_advisor.server.webhook.advisor import Advisor
 from colocation_advisor.server.webhook.decider import Decider
 from colocation_advisor.server.webhook.handler import AdmissionHandler, AdmissionResult
 from featurestore.records.trials import Trial
-from featurestore.store import decision_spool
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.writes import decision_spool
 from jobs.runtime.rule_runners import SequentialRunner
 from jobs.trial.assignment import TrialIndex, TrialWatcher
 from jobs.trial.trial_store import StoredTrial
@@ -29,9 +29,8 @@ from pipeline.errors import CorruptFileError
 from pipeline.objects import pod_from_mapping
 from rules.view.policy_settings import Mode, Policy
 from rules.view.view import load_view
-from tests.support.metrics import InspectableCounters
-from tests.support.pod_validation import assert_valid_pod
-from tests.support.scenarios import (
+from testbed.fakes.admission_reviews import encode_json, review
+from testbed.fakes.scenarios import (
     NOW,
     Scenario,
     critical_action,
@@ -43,9 +42,11 @@ from tests.support.scenarios import (
     running_replica,
     workflow_pod,
 )
+from tests.support.functions.stores import select
+from tests.support.metrics import InspectableCounters
+from tests.support.pod_validation import assert_valid_pod
 from tests.support.scheduler_oracle import PREFERRED, REQUIRED
-from tests.support.service import FixedState, encode_json, review
-from tests.support.stores import select
+from tests.support.service import FixedState
 
 Pod = dict[str, Any]
 
@@ -167,7 +168,7 @@ def test_held_out_pod_keeps_only_declared_requirements(mode: Mode) -> None:
     assert {ARM, ENROLMENT, f"{PREFIX}/function", f"{PREFIX}/workflow"} <= labels(held_out).keys()
     assert f"{PREFIX}/expected" not in held_out["metadata"]["annotations"]
     document = json.loads(bytes(webhook.results[0].decision.document))
-    assert document["cause"] == "held_out"
+    assert document["cause"] == webhook.results[0].decision.outcome == "held_out"
     del held_out["metadata"]["annotations"][f"{PREFIX}/admitted"]
     assert (
         jsonpatch.apply_patch(workflow_pod("hello", labels={"openwhisk/namespace": "guest"}), document["patch"])

@@ -10,16 +10,16 @@ from typing import Any
 
 import pytest
 
-from featurestore.store import queries
-from featurestore.store.database import Store
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import queries
 from jobs.config import ClusterSettings, KubernetesSettings, Settings, StoreSettings
 from jobs.runtime import status_files
 from jobs.scheduler.status_writer import StatusWriter
 from jobs.watches import placement_recorder
 from jobs.watches.placement_recorder import HistoryWatches
-from tests.support import kube_objects, kube_server
-from tests.support.kube_server import KubeServer, serving
-from tests.support.waiting import wait_until
+from testbed.fakes import kube_objects, kube_server
+from testbed.fakes.kube_server import KubeServer, serving
+from testbed.programs.waiting import wait_until
 
 NODES, PODS = "/api/v1/nodes", "/api/v1/pods"
 LABELS = {"openwhisk/namespace": "guest", "openwhisk/action": "hello"}

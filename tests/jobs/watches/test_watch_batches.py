@@ -12,7 +12,7 @@ import pytest
 from jobs.watches.watch_batches import BacklogOverflowError, NodeBatcher, PodBatcher, TimedBatch
 from pipeline import objects
 from pipeline.function_names import FUNCTION_LABELS, FunctionIndex
-from tests.support import kube_objects
+from testbed.fakes import kube_objects
 
 T0 = datetime(2026, 1, 1, 0, 10, tzinfo=UTC)
 LABELS = {"openwhisk/namespace": "guest", "openwhisk/action": "hello"}

@@ -21,8 +21,8 @@ from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.openwhisk import ApiKey, OpenWhiskClient
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.errors import BadInput, SourceError
-from tests.support.certificate import make_certificate
-from tests.support.http_server import ReceivedRequest, Reply, serve_http
+from testbed.fakes.http_server import ReceivedRequest, Reply, serve_http
+from testbed.programs.certificate import make_certificate
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 

@@ -15,7 +15,7 @@ from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.openwhisk import OpenWhiskClient, read_key
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.errors import BadInput, SourceError
-from tests.support.http_server import ReceivedRequest, Reply, serve_http
+from testbed.fakes.http_server import ReceivedRequest, Reply, serve_http
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 SECRET = "s3cret-value"

@@ -17,9 +17,9 @@ from kubernetes.config import incluster_config, kube_config
 from pipeline.clients import kubeconfig
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import BadInput, PermanentError, SourceError, TemporaryError
-from tests.support.http_server import Reply, serve_http
-from tests.support.kube_objects import node
-from tests.support.kube_server import HTML, KubeServer, serving, status
+from testbed.fakes.http_server import Reply, serve_http
+from testbed.fakes.kube_objects import node
+from testbed.fakes.kube_server import HTML, KubeServer, serving, status
 
 NODES = "/api/v1/nodes"
 Connect = Callable[..., KubernetesClient]

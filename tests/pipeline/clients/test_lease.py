@@ -9,7 +9,7 @@ import pytest
 from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.lease import Lease
-from tests.support.kube_api import KubeApi, serving
+from testbed.fakes.kube_api import KubeApi, serving
 
 PATH = api_paths.LEASES.path("default")
 

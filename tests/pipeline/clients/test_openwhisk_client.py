@@ -15,10 +15,10 @@ from pipeline.collectors import activations
 from pipeline.errors import BadInput, PermanentError, SourceError, TemporaryError
 from pipeline.records import Period
 from pipeline.retry import MAX_ATTEMPTS
-from tests.support.activations import activation, read_back
-from tests.support.certificate import make_certificate
-from tests.support.faulty_openwhisk import FakeOpenWhisk, Fault, LateRecords
-from tests.support.http_server import ReceivedRequest, Reply, serve_http
+from testbed.fakes.faulty_openwhisk import FakeOpenWhisk, Fault, LateRecords
+from testbed.fakes.http_server import ReceivedRequest, Reply, serve_http
+from testbed.programs.certificate import make_certificate
+from tests.support.functions.activations import activation, read_back
 
 KEY = ApiKey("user:hunter2", "the settings")
 KEYS = {"guest": KEY.value}

@@ -15,8 +15,8 @@ from jobs.config import PrometheusSettings
 from jobs.config.client_factories import connect_prometheus
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.errors import BadInput, PermanentError, SourceError
-from tests.support.certificate import make_certificate
-from tests.support.http_server import ReceivedRequest, Reply, serve_http
+from testbed.fakes.http_server import ReceivedRequest, Reply, serve_http
+from testbed.programs.certificate import make_certificate
 
 EMPTY = '{"status":"success","data":{"resultType":"vector","result":[]}}'
 WORKSPACE = "/workspaces/ws-00000000-0000-0000-0000-000000000000"

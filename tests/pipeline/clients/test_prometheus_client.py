@@ -17,8 +17,8 @@ from pipeline.clients.prometheus import PrometheusClient, split_range
 from pipeline.collectors.windows.counters import read_concurrently
 from pipeline.errors import BadInput, PermanentError, SourceError, TemporaryError
 from pipeline.records import Series
-from tests.support.certificate import make_certificate
-from tests.support.http_server import ReceivedRequest, Reply, serve_http
+from testbed.fakes.http_server import ReceivedRequest, Reply, serve_http
+from testbed.programs.certificate import make_certificate
 
 T0 = datetime(2026, 1, 1, tzinfo=UTC)
 STEP = timedelta(minutes=5)

@@ -13,8 +13,8 @@ import pytest
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.watch import Watcher
 from pipeline.errors import SourceError, TemporaryError
-from tests.support.kube_objects import node
-from tests.support.kube_server import KubeServer, serving, status
+from testbed.fakes.kube_objects import node
+from testbed.fakes.kube_server import KubeServer, serving, status
 
 NODES = "/api/v1/nodes"
 

@@ -9,7 +9,6 @@ import msgspec
 import pyarrow as pa
 import pytest
 
-from pipeline.call_sources import select_call_sources
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors.windows.addresses import AddressBook, parse_host
 from pipeline.collectors.windows.collector import CollectedWindows, collect_windows
@@ -18,10 +17,11 @@ from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.survey import CPU, QueryOptions, survey_server
 from pipeline.collectors.workloads import ClusterObjects, read_objects
 from pipeline.errors import PermanentError
+from pipeline.monitoring.call_sources import select_call_sources
 from pipeline.objects.workloads import Workload
 from pipeline.records import Listing
-from tests.support.openmetrics import MetricHistory, linear_counter
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from tests.support.services.openmetrics import MetricHistory, linear_counter
 
 START = 1_767_225_600
 END = START + 600

@@ -5,7 +5,7 @@ import pytest
 
 from pipeline.collectors.windows.cluster_selection import SeveralClusters
 from pipeline.collectors.windows.survey import CPU, ApiHosts, QueryOptions, read_own_cluster, survey_server
-from tests.support.fake_prometheus import FakePrometheus
+from testbed.fakes.fake_prometheus import FakePrometheus
 
 TIMES = np.arange(0.0, 901.0, 60.0)
 #: Two nodes in the pool "blue".

@@ -8,8 +8,8 @@ from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors import node_usage
 from pipeline.records import Period
 from pipeline.schemas import METRICS
-from tests.support.openmetrics import MetricHistory, linear_counter
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from tests.support.services.openmetrics import MetricHistory, linear_counter
 
 pytestmark = [pytest.mark.slow, pytest.mark.prometheus, needs_prometheus]
 

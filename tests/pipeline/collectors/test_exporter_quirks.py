@@ -8,11 +8,11 @@ from pipeline.collectors.windows.collector import collect_windows
 from pipeline.collectors.windows.counters import Grid
 from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.survey import QueryOptions, survey_server
-from pipeline.counted_resources import GPU_MEMORY
+from pipeline.monitoring.counted_resources import GPU_MEMORY
 from pipeline.node_timeline import NodeSeries, PodSeries
-from tests.support.fake_prometheus import FakePrometheus
-from tests.support.incident_nodes import GIB, START, RawSeries, SketchedNode, export_series
-from tests.support.timeline_reader import list_pods, read_timelines
+from testbed.fakes.fake_prometheus import FakePrometheus
+from testbed.fakes.timeline_reader import list_pods, read_timelines
+from testbed.sketches.incident_nodes import GIB, START, RawSeries, SketchedNode, export_series
 
 GRID = Grid(START, START + 3600, 30)
 TIMES = np.arange(START + 29, START + 3600, 30, dtype=float)

@@ -8,9 +8,9 @@ import pytest
 
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors.windows.provenance import ScrapeTargets
-from tests.support.http_server import Reply, serve_http
-from tests.support.prometheus import needs_prometheus, start_prometheus
-from tests.support.waiting import wait_until
+from testbed.fakes.http_server import Reply, serve_http
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from testbed.programs.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, needs_prometheus]
 

@@ -5,8 +5,8 @@ import pytest
 
 from pipeline.collectors.windows.counters import Grid
 from pipeline.collectors.windows.pod_history import KnownCluster
-from tests.support.incident_nodes import START, RawSeries, SketchedNode, export_series
-from tests.support.timeline_reader import list_pods, read_timelines
+from testbed.fakes.timeline_reader import list_pods, read_timelines
+from testbed.sketches.incident_nodes import START, RawSeries, SketchedNode, export_series
 
 ONE_CORE = {"resources": {"requests": {"cpu": "1"}}}
 

@@ -14,7 +14,7 @@ from pipeline.collectors import nodes, placements, workflows
 from pipeline.errors import PermanentError, SourceError
 from pipeline.function_names import FunctionIndex
 from pipeline.records import Batch, Listing
-from tests.support.kube_objects import node, pod
+from testbed.fakes.kube_objects import node, pod
 
 AT = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)
 

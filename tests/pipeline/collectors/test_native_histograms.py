@@ -14,7 +14,7 @@ from pipeline.collectors.windows.counters import Grid
 from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.survey import QueryOptions, survey_server
 from pipeline.records import LatencySource
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
 
 START = 1_772_445_600
 

@@ -8,8 +8,8 @@ from pipeline.collectors.windows.counters import Grid
 from pipeline.node_timeline import NodeSeries as N
 from pipeline.node_timeline import PodSeries as P
 from pipeline.node_timeline import ReportedStatus
-from tests.support.incident_nodes import GIB, START, SketchedNode, export_series, name_disks
-from tests.support.timeline_reader import read_timelines
+from testbed.fakes.timeline_reader import read_timelines
+from testbed.sketches.incident_nodes import GIB, START, SketchedNode, export_series, name_disks
 
 GRID = Grid(START, START + 3600, 30)
 WEB = "shop/deployment/web"

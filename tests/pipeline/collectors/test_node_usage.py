@@ -14,8 +14,8 @@ from pipeline.collectors.windows.provenance import NodeSeriesFilter
 from pipeline.errors import BadInput, TemporaryError
 from pipeline.records import Batch, Period, Series
 from pipeline.schemas import METRICS
-from tests.support.openmetrics import MetricHistory, linear_counter
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from tests.support.services.openmetrics import MetricHistory, linear_counter
 
 pytestmark = [pytest.mark.slow, pytest.mark.prometheus, needs_prometheus]
 

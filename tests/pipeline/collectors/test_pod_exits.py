@@ -18,9 +18,9 @@ from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.node_timeline import ExitReport, NodeSeries, PodExit, PodSeries, ReportedStatus
 from pipeline.objects.exit_reports import encode_exits, parse_exits
-from tests.support.fake_prometheus import FakePrometheus
-from tests.support.incident_nodes import GIB, START, SketchedNode, export_series
-from tests.support.timeline_reader import list_pods, read_timelines
+from testbed.fakes.fake_prometheus import FakePrometheus
+from testbed.fakes.timeline_reader import list_pods, read_timelines
+from testbed.sketches.incident_nodes import GIB, START, SketchedNode, export_series
 
 GRID = Grid(START, START + 3600, 30)
 STEP = 60
@@ -168,7 +168,7 @@ def test_ten_thousand_evicted_pods_without_usage_add_nothing() -> None:
     assert [each.pod for each in incident.victims[0].disruptions] == ["shop/web-n1-0"]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_scan_says_that_the_api_failed_and_its_cache_keeps_what_the_api_adds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,9 +17,9 @@ from pipeline.collectors.windows.pod_history import (
 from pipeline.collectors.windows.survey import CPU, QueryOptions, index_hosts, survey_server
 from pipeline.node_timeline import NodeSeries, PodSeries
 from pipeline.records import NodeFacts
-from tests.support.fake_prometheus import FakePrometheus
-from tests.support.incident_nodes import RawSeries
-from tests.support.timeline_reader import list_pods, read_timelines
+from testbed.fakes.fake_prometheus import FakePrometheus
+from testbed.fakes.timeline_reader import list_pods, read_timelines
+from testbed.sketches.incident_nodes import RawSeries
 
 WEB = ("shop", "web-0")
 

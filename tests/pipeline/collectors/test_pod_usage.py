@@ -15,8 +15,8 @@ from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.survey import QueryOptions, survey_server
 from pipeline.errors import PermanentError
 from pipeline.schemas import WINDOW_MEASUREMENTS
-from tests.support.openmetrics import MetricHistory, linear_counter
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from tests.support.services.openmetrics import MetricHistory, linear_counter
 
 pytestmark = [pytest.mark.slow, pytest.mark.prometheus, needs_prometheus]
 

@@ -25,8 +25,8 @@ from pipeline.collectors.windows.survey import CPU, QueryOptions, survey_server
 from pipeline.collectors.workloads import ClusterObjects, ServiceTargets
 from pipeline.objects.workloads import Workload
 from pipeline.workload_names import WorkloadName
-from tests.support.openmetrics import MetricHistory, linear_counter
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from tests.support.services.openmetrics import MetricHistory, linear_counter
 
 START = 1_767_225_600
 END = START + 600

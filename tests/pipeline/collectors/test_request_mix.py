@@ -18,8 +18,8 @@ from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.survey import QueryOptions, survey_server
 from pipeline.records import LatencySource, Series
 from pipeline.source_interfaces import MetricsSource
-from tests.support.openmetrics import MetricHistory, linear_counter
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from tests.support.services.openmetrics import MetricHistory, linear_counter
 
 pytestmark = [pytest.mark.slow, needs_prometheus]
 

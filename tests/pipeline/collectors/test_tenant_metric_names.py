@@ -9,9 +9,9 @@ import pytest
 
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors.windows.survey import CPU, PRESSURE, RESTARTS, QueryOptions, Survey, survey_server
-from tests.support.openmetrics import MetricHistory, linear_counter
-from tests.support.prometheus import needs_prometheus, start_prometheus
-from tests.support.small_cluster import START
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from tests.support.services.openmetrics import MetricHistory, linear_counter
+from tests.support.services.small_cluster import START
 
 pytestmark = [pytest.mark.slow, needs_prometheus]
 

@@ -14,8 +14,8 @@ from pipeline.collectors.windows.collector import collect_windows
 from pipeline.collectors.windows.counters import Grid
 from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.survey import CPU, OWNER_RULE, QueryOptions, survey_server
-from tests.support.openmetrics import MetricHistory, linear_counter
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from tests.support.services.openmetrics import MetricHistory, linear_counter
 
 pytestmark = [pytest.mark.slow, needs_prometheus]
 

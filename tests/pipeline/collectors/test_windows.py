@@ -19,12 +19,12 @@ from pipeline.collectors.windows.survey import QueryOptions, Survey, choose_wind
 from pipeline.collectors.workloads import ClusterObjects, CurrentPod
 from pipeline.errors import BadInput, PermanentError, SourceError
 from pipeline.function_names import FunctionIndex
-from pipeline.latency_families import define_family
+from pipeline.monitoring.latency_families import define_family
 from pipeline.objects.workloads import Workload
 from pipeline.records import Series
 from pipeline.source_interfaces import MetricsSource
-from tests.support.prometheus import needs_prometheus, start_prometheus
-from tests.support.service_metrics import (
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
+from tests.support.services.service_metrics import (
     END,
     FAMILY_EXAMPLES,
     HOG,

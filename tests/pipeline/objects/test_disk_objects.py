@@ -8,7 +8,7 @@ from pipeline.disk_records import Capacity, CsiNode, DiskPod, Drive, Reservation
 from pipeline.errors import BadInput
 from pipeline.objects.disks import parse_disk_object
 from rules.disks.sizes import EXTENT, usable_size
-from tests.support.disks import claim
+from tests.support.requirements.disks import claim
 
 
 def sample(directory, name):

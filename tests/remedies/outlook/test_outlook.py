@@ -14,12 +14,13 @@ from remedies.outlook.turn import Member
 from rules.recommend import evaluate
 from rules.view.policy_settings import Policy
 from rules.view.view import load_view
-from tests.support.scenarios import GIB, NOW, Scenario, node, pod
+from testbed.fakes.scenarios import GIB, NOW, Scenario, node, pod
 from tests.support.scheduler_oracle import PREFERRED, REQUIRED
 
 WEB = "shop/deployment/web"
 HOG = "shop/deployment/hog"
 DAEMON = "shop/daemonset/web"
+KINDS = ("deployment", "statefulset", "daemonset", "job", "cronjob")
 HOST = "kubernetes.io/hostname"
 APART = {"podAntiAffinity": {REQUIRED: [{"labelSelector": {"matchLabels": {"app": "web"}}, "topologyKey": HOST}]}}
 KARPENTER = {"karpenter.sh/nodepool": "default"}
@@ -38,6 +39,7 @@ def cluster(*pods, nodes=(), **document):
     nodes = list(nodes or map(node, "AB"))
     pods = [*pods, *(resident("shop/daemonset/agent", each.name, cpu=1) for each in nodes)]
     peaks = [pod | {"last_seen": NOW} for pod in pods if pod["memory_peak_bytes"] is not None]
+    peaks = [*(resident(f"shop/{kind}/web", "A", last_seen=NOW) for kind in KINDS), *peaks]  # It has a history.
     tables = {"placements": pods, "peaks": peaks, "plans": [{"document": json.dumps(document)}]}
     return Scenario(nodes, tables=tables, selectors={HOG: {"matchLabels": {"app": "hog"}}})
 
@@ -50,7 +52,13 @@ def recommend(scenario, cpu=1, memory=1, *, kind="Deployment", spec=None, is_pat
     policy = Policy(mode="prefer")
     view = load_view(scenario.snapshot(), "c1", NOW)
     evaluation = evaluate(scenario.request(manifest, policy, view), view, policy, decision="d")
-    target = {"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": "web"}}
+    if not kind.endswith("Job"):
+        owner_spec["selector"] = {"matchLabels": {"app": "web"}}
+    target = {
+        "apiVersion": "batch/v1" if kind.endswith("Job") else "apps/v1",
+        "kind": kind,
+        "metadata": {"name": "web"},
+    }
     member = Member(evaluation, target, {"template": manifest, **owner_spec}, is_patched=is_patched)
     return check_release(Release([member]), NOW)[0]
 
@@ -207,8 +215,48 @@ def test_only_an_enabled_webhook_protects_the_pod():
     assert [ask(scenario, is_patched=enabled).answer for enabled in (False, True)] == ["risky", "yes"]
 
 
+def classified(own, other, where="AB", **fields):
+    """Return a cluster in which web, which has never run, and the function hog have a class and its source."""
+    summaries = {
+        name: dict(zip(("interference_class", "class_source"), words.split(), strict=True))
+        for name, words in ((WEB, own), (HOG, other))
+    }
+    scenario = cluster(*(resident(HOG, name) for name in where))
+    peaks = [row for row in scenario.tables["peaks"] if row["workload"] != WEB]
+    subjects = [{"function": "", "workload": name, "is_current": True} for name in summaries]
+    return replace(
+        scenario, summaries=summaries, tables={**scenario.tables, "peaks": peaks, "subjects": subjects}, **fields
+    )
+
+
+@pytest.mark.parametrize(
+    ("own", "other", "answer", "is_safe"),
+    [
+        ("sensitive imported", "noisy measured", "risky", False),
+        ("noisy imported", "both imported", "risky", False),
+        ("sensitive predicted", "noisy measured", "unknown", None),
+        ("sensitive imported", "noisy predicted", "unknown", None),
+        ("sensitive imported", "sensitive measured", "yes", True),
+    ],
+)
+def test_a_class_counts_as_a_risk_unless_it_is_only_predicted(own, other, answer, is_safe):
+    outlook = ask(classified(own, other))
+    assert (outlook.answer, outlook.is_safe, outlook.fits) == (answer, is_safe, True)
+    assert (HOG in outlook.reason) == (answer != "yes")
+    assert f"Its class is {own.replace(' ', ', ')}." in outlook.notes
+
+
+def test_a_cleared_pair_is_no_risk_and_a_free_node_gives_a_fix():
+    cleared = {(WEB, HOG): {"slowdown": 0.0, "probability": 0.0, "verdict": "cleared"}}
+    assert ask(classified("sensitive measured", "noisy measured", slowdowns=cleared)).answer == "yes"
+    scenario = classified("sensitive imported", "noisy measured", where="A")
+    result = recommend(scenario)
+    assert [(each.name, each.risks) for each in result.nodes] == [("B", ()), ("A", (HOG,))]
+    assert ask(scenario, spec={"affinity": result.outlook.affinity}).answer == "yes"
+
+
 def test_ranking_shows_the_unused_capacity_and_hides_equal_scores():
     scenario = cluster(resident(HOG, "A", peak=16), nodes=map(node, "ABCDEFGH"), problems=[problem()])
     text = format_recommendation(recommend(replace(scenario, load={"B": 0.25})))
-    assert "Score" not in text
-    assert "Unrequested Unused Risks B 7 CPU, 16 GiB 6 CPU, 16 GiB" in " ".join(text.split())
+    assert "Score" not in format_recommendation(recommend(cluster()))
+    assert "Unrequested Unused Risks B 0.0 7 CPU, 16 GiB 6 CPU, 16 GiB" in " ".join(text.split())

@@ -8,17 +8,18 @@ import pyarrow as pa
 import pytest
 
 from colocation_advisor.manifest_evaluation import ReleaseTarget, recommend_release
-from colocation_advisor.report.markdown import render_markdown_outline
 from colocation_advisor.report.release import outline_release
+from colocation_advisor.report.render.markdown import render_markdown_outline
 from featurestore.snapshot import TABLES, empty_snapshot
 from jobs.release_input import parse_release
 from pipeline.collectors.cluster_state import read_release_state
 from pipeline.errors import BadInput
+from pipeline.objects.workloads import identify_workload
 from pipeline.records import KubeContext
 from remedies.model.patches import apply_patch
 from remedies.outlook.cluster import refresh_snapshot
-from tests.support.plan_clusters import HOG, HOSTNAME, WEB, ZONE, build_nodes, edited, policy, read_state, workload
-from tests.support.scenarios import GIB, NOW
+from testbed.fakes.plan_clusters import HOG, HOSTNAME, WEB, ZONE, build_nodes, edited, policy, read_state, workload
+from testbed.fakes.scenarios import GIB, NOW
 from tests.support.scheduler_oracle import REQUIRED
 
 ZONES = {"a1": "a", "a2": "a", "b1": "b"}
@@ -40,7 +41,10 @@ def manifest(key=WEB, container=None, replicas=1, pod=None, hook="", **spec):
     metadata = {"annotations": {"helm.sh/hook": hook}} if hook else {}
     if objects[0]["kind"] not in ("DaemonSet", "Job", "CronJob"):
         spec["replicas"] = replicas
-    return edited(objects, metadata, **spec)
+    [owner] = edited(objects, metadata, **spec)
+    if owner["kind"].endswith("Job"):
+        owner["spec"].get("jobTemplate", owner)["spec"].pop("selector")
+    return [{"apiVersion": "batch/v1" if owner["kind"].endswith("Job") else "apps/v1", **owner}]
 
 
 def peak(name, node, gibibytes, request=0.0, **columns):
@@ -54,17 +58,19 @@ def problem(cause="neighbour", culprit=HOG, nodes=("a1",), **fields):
     return {"cause": cause, "culprits": culprits, "nodes": list(nodes), **common, **fields}
 
 
-def check(release, running=(), *, peaks=(), forbidden="", **document):
-    """Return the outlooks. Each running workload without `peaks` has used almost no memory."""
+def check(release, running=(), *, peaks=(), forbidden="", has_run=True, **document):
+    """Return the outlooks. Each workload without `peaks` has used almost no memory."""
     state = read_state(
         [*build_nodes(dict.fromkeys(ZONES, "8"), ZONES), *running], KubeContext(), forbidden, read_release_state
     )
-    rows = [peak("ops/deployment/gone", "a1", 0), *(peak(name, "a1", 0) for name in state.pods), *peaks]
+    parsed = parse_release((Path("release.yaml"), each) for each in release)
+    sources = [each.source.manifest for each in parsed.workloads if has_run]
+    names = [identify_workload(each.namespace, each.name, {}, each.kind, each.name).key for each in sources]
+    rows = [*(peak(name, "a1", 0) for name in ("ops/deployment/gone", *state.pods, *names)), *peaks]
     tables = {"peaks": rows, "plans": [{"cluster": "c", "document": json.dumps(document)}]}
     snapshot = refresh_snapshot(empty_snapshot(NOW), "c", state)
     history = {name: pa.Table.from_pylist(rows, TABLES[name]) for name, rows in tables.items()}
     cluster = ReleaseTarget("c", replace(snapshot, tables={**snapshot.tables, **history}), state)
-    parsed = parse_release((Path("release.yaml"), each) for each in release)
     results = recommend_release(parsed, cluster, None, namespace=None, mode="prefer", at=NOW, warn=pytest.fail)
     return [recommendation.outlook for _, recommendation in results]
 
@@ -100,6 +106,36 @@ def bound_volume(claim, zone):
         "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
     }
     return [{"kind": "PersistentVolume", "metadata": {"name": claim}, "spec": spec, "status": {"phase": "Bound"}}]
+
+
+def test_workload_that_has_never_run_fits_but_is_not_called_safe():
+    [outlook] = check(manifest(), has_run=False)
+    assert (outlook.answer, outlook.fits, outlook.is_safe) == ("unknown", True, None)
+    assert "no history" in outlook.reason
+
+
+@pytest.mark.parametrize(
+    ("change", "answer", "words"),
+    [
+        ({"apiVersion": "extensions/v1beta1"}, "no", "must be apps/v1"),
+        ({"apiVersion": None}, "unknown", "lacks apiVersion"),
+        ({"spec": {"selector": {"matchLabels": {"app": "other"}}}}, "no", "does not match"),
+        ({"spec": {"selector": {"matchLabels": None, "app": "web"}}}, "no", "empty or invalid"),
+        ({"spec": {"selector": None}}, "unknown", "no spec.selector"),
+        ({"apiVersion": "apps.kruise.io/v1beta1"}, "yes", "fits"),
+    ],
+)
+def test_manifest_that_the_api_server_would_reject_gets_no_yes(change, answer, words):
+    [outlook] = check([apply_patch(manifest()[0], change)])
+    assert outlook.answer == answer and words in outlook.reason
+
+
+def test_changed_selector_or_removed_version_of_another_object_gets_no_yes():
+    labels = {"tier": "front"}
+    change = {"spec": {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}}}}
+    assert summarise([apply_patch(manifest()[0], change)], workload(WEB, ["a1"])) == [("no", 0)]
+    budget = {"apiVersion": "policy/v1beta1", "kind": "PodDisruptionBudget", "metadata": {"name": "web"}}
+    assert summarise([*manifest(), budget]) == [("unknown", 1)]
 
 
 def test_daemon_sets_come_first_and_then_the_largest_pods():
@@ -380,23 +416,40 @@ def test_pod_avoids_its_risk_even_if_it_cannot_avoid_a_note():
     assert summarise(apply_fixes(release, outlooks), running, problems=problems) == [("yes", 1)] * 2
 
 
-def test_pod_without_a_safe_change_gets_the_fix_of_the_culprit():
-    def action(target):
-        change = {"target": target, "summary": "", "command": f"change {target}"}
-        return {"kind": "restrain", "title": f"Change {target}.", "reason": "", "victims": [], "changes": [change]}
+def action(target, kind="restrain", finding="f", victims=()):
+    change = {"target": target, "summary": "", "command": f"change {target}"}
+    fields = {"title": f"Change {target}.", "reason": "", "victims": victims, "finding_ids": [finding]}
+    return {"kind": kind, "changes": [change], **fields}
 
+
+def test_pod_without_a_safe_change_gets_the_fix_of_the_culprit():
     plan = [action("shop/deployment/cart"), action(HOG)]
-    problems = [problem(action=0, victims=[WEB])]
+    problems = [problem(action=0, victims=[WEB], findings=["f"])]
     [outlook] = check(manifest(replicas=2), workload(HOG, ["b1"]), problems=problems, plan=plan)
     assert (outlook.answer, outlook.patch, outlook.action.title) == ("risky", None, f"Change {HOG}.")
     assert outlook.advice == f"Change {HOG}."
     assert "fewer zones" in outlook.notes[0]
 
 
+@pytest.mark.parametrize(
+    ("planned", "is_shown"),
+    [
+        (action(HOG, "separate", victims=[WEB]), True),
+        (action(HOG, "separate", victims=[DB]), False),
+        (action(DB, "raise_request", victims=[DB]), False),
+        (action(HOG, finding="of another problem"), False),
+    ],
+)
+def test_fix_that_helps_only_others_is_not_shown(planned, is_shown):
+    problems = [problem(victims=[DB, WEB], findings=["f"])]
+    [outlook] = check(manifest(replicas=2), workload(HOG, ["b1"]), problems=problems, plan=[planned])
+    assert (outlook.answer, outlook.action is not None) == ("risky", is_shown)
+
+
 @pytest.mark.parametrize(("cores", "is_advised"), [(0.05, False), (3.0, True)])
 def test_request_that_the_manifest_has_is_not_advised_again(cores, is_advised):
     change = {"target": WEB, "summary": "", "pod_resources": {"cpu_request": cores}}
-    plan = [{"kind": "raise_request", "title": "Raise it.", "reason": "", "victims": [], "changes": [change]}]
+    plan = [{"kind": "raise_request", "title": "Raise it.", "reason": "", "victims": [WEB], "changes": [change]}]
     problems = [problem(action=0, victims=[WEB])]
     [outlook] = check(manifest(replicas=2), workload(HOG, ["b1"]), problems=problems, plan=plan)
     assert (outlook.answer, outlook.advice == "Raise it.") == ("risky", is_advised)
@@ -518,13 +571,13 @@ def test_what_is_not_understood_is_no_yes():
 
 
 @pytest.mark.parametrize(
-    ("name", "answer"),
+    ("name", "is_named"),
     [
-        *((name, "unknown") for name in ("web", "shop/Web", "deployment.apps/web", "shop/app/web")),
-        ("shop/replicaset/web-5d8f7c9b6d", "unknown"),
-        *((name, "yes") for name in ("other/web", "shop/cronjob/web", "shop/pod/web-admin")),
+        *((name, True) for name in ("web", "shop/Web", "deployment.apps/web", "shop/app/web")),
+        ("shop/replicaset/web-5d8f7c9b6d", True),
+        *((name, False) for name in ("other/web", "shop/cronjob/web", "shop/pod/web-admin")),
     ],
 )
-def test_history_under_another_spelling_is_no_yes(name, answer):
-    [outlook] = check(manifest(), peaks=[peak(name, "a1", 1)])
-    assert (outlook.answer, name in outlook.reason) == (answer, answer == "unknown")
+def test_history_under_another_spelling_is_named(name, is_named):
+    [outlook] = check(manifest(), peaks=[peak(name, "a1", 1)], has_run=False)
+    assert (outlook.answer, name in outlook.reason) == ("unknown", is_named)

@@ -19,9 +19,10 @@ from rules.recommend import Recommendation
 from rules.view.policy_settings import Policy
 from rules.view.running_pods import AssumedPod
 from rules.view.updates import Changes, apply_changes
-from tests.support.scenarios import NOW, Scenario, node, pod, ranked_names, replica, running_pod, running_replica
+from testbed.fakes.admission_reviews import encode_json, review
+from testbed.fakes.scenarios import NOW, Scenario, node, pod, ranked_names, replica, running_pod, running_replica
 from tests.support.scheduler_oracle import PREFERRED, node_weight
-from tests.support.service import FixedState, encode_json, review
+from tests.support.service import FixedState
 
 HOST, ZONE = "kubernetes.io/hostname", "topology.kubernetes.io/zone"
 WEB, HOG, REPORT = "shop/deployment/web", "data/deployment/hog", "data/cronjob/report"
@@ -282,11 +283,12 @@ def test_no_node_is_named_under_karpenter():
     assert "Karpenter" in recommendation.summary
 
 
-def test_a_large_cluster_gets_a_small_patch_that_names_the_costliest_usable_nodes():
+def test_a_large_cluster_gets_a_small_patch_that_favours_the_best_usable_nodes():
     scenario = cluster([number % 8 for number in range(1000)], zones=3, cores=0.1)
     recommendation = scenario.advise(replica(WEB, {"nodeSelector": {ZONE: "z0"}}))
-    numbers = [int(name[1:]) for name in to_points(recommendation.affinity, scenario.nodes)]
-    assert {(number % 3, number % 8) for number in numbers} == {(0, 7)}
+    points = to_points(recommendation.affinity, scenario.nodes)
+    favoured = [number for number in range(1000) if f"n{number}" not in points]
+    assert {number % 3 for number in favoured} == {0} and max(number % 8 for number in favoured) <= 1
     assert len(msgspec.json.encode(recommendation.patch)) < 4000
 
 

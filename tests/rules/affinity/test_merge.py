@@ -12,9 +12,9 @@ from pipeline.objects import pod_from_mapping
 from rules.affinity.json_patch import json_patch
 from rules.affinity.merge import collect_additions, merge_into_pod
 from rules.framework.advice import Expression, PodTerm, PreferredNodeTerm, RequiredNodeTerm
+from testbed.fakes.scenarios import Scenario, critical_action, make_workflow, node, workflow_pod
 from tests.support import scheduler_oracle
 from tests.support.pod_validation import assert_valid_pod
-from tests.support.scenarios import Scenario, critical_action, make_workflow, node, workflow_pod
 from tests.support.scheduler_oracle import PREFERRED, REQUIRED
 
 PREFIX = "colocation.internal"

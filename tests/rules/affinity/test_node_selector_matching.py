@@ -5,7 +5,7 @@ import pytest
 from rules.affinity.node_selector_matching import expression_mask
 from rules.view.labels import matches_label
 from rules.view.node_arrays import index_nodes
-from tests.support.scenarios import node
+from testbed.fakes.scenarios import node
 from tests.support.scheduler_oracle import matches_expression
 
 NODES = [node("a", {"size": "1"}), node("b", {"size": "10"}), node("c", {"size": "large"}), node("d")]

@@ -8,9 +8,7 @@ import jsonpatch
 import msgspec
 import pytest
 
-from tests.support import scheduler_oracle
-from tests.support.pod_validation import assert_valid_pod
-from tests.support.scenarios import (
+from testbed.fakes.scenarios import (
     Scenario,
     make_workflow,
     node,
@@ -21,6 +19,8 @@ from tests.support.scenarios import (
     running_replica,
     workflow_pod,
 )
+from tests.support import scheduler_oracle
+from tests.support.pod_validation import assert_valid_pod
 from tests.support.scheduler_oracle import PREFERRED, assert_patch_favours
 
 FUNCTIONS = [f"guest/f{number}" for number in range(6)]
@@ -94,7 +94,7 @@ def test_idle_aggressors_on_the_best_node_are_accepted():
     assert sums(IDLE_AGGRESSORS, pod("f")) == [41, 0]
 
 
-def test_a_decision_says_that_spreading_comes_before_the_ranking():
+def test_the_ranking_shows_that_spreading_comes_first():
     scenario = Scenario(
         [node("A"), node("B")],
         pods=[running_replica(WEB, "A"), running_replica(HOG, "B")],
@@ -104,7 +104,8 @@ def test_a_decision_says_that_spreading_comes_before_the_ranking():
     recommendation = scenario.advise(replica(WEB))
     with_replica, with_culprit = sums(scenario, replica(WEB))
     assert with_replica < with_culprit
-    assert ranked_names(recommendation) == ["A", "B"]
+    assert ranked_names(recommendation) == ["B", "A"]
+    assert "score lowered" in recommendation.nodes[1].reasons[-1]
     assert "spread the replicas first" in recommendation.summary
 
 

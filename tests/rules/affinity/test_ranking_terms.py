@@ -11,7 +11,7 @@ from rules.framework.result_combination import combine
 from rules.framework.score_scaling import PERCENT
 from rules.view.node_arrays import index_nodes
 from rules.view.policy_settings import Policy
-from tests.support.scenarios import node
+from testbed.fakes.scenarios import node
 
 #: Upper bound for the number of scored nodes times the number of values in the terms.
 MAX_COMPARISONS = 2000
@@ -81,10 +81,9 @@ def test_better_node_never_has_a_lower_weight():
         scores = rng.permutation(count) if distinct else rng.integers(0, 40, count)
         nodes, ranking = ranked(count, scores, lambda number: {"kind": f"k{number % 3}"})
         weights = np.array([total_weight(nodes, ranking, number) for number in range(count)])
-        order = np.argsort(scores)
+        order = np.lexsort((weights, scores))
         assert (np.diff(weights[order]) >= 0).all()
-        if distinct or count < 100:  # No short term describes many tied nodes.
-            assert weights[scores.argmax()] > weights[scores.argmin()]
+        assert weights[scores.argmax()] > weights[scores.argmin()]
 
 
 def test_the_instance_type_separates_the_slow_half_of_a_large_cluster():

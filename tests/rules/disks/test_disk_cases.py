@@ -6,7 +6,7 @@ from pipeline.errors import BadInput
 from rules.disks.annotations import Affinities, PodLabel, parse_affinities
 from rules.disks.plan import score_nodes
 from rules.disks.taints import encode_taint
-from tests.support.disks import (
+from tests.support.requirements.disks import (
     ANNOTATIONS,
     capacity,
     claim,

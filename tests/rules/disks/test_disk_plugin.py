@@ -14,10 +14,10 @@ from pipeline.objects import disks as disk_parsing
 from rules.disks.volume_requests import PodVolumes
 from rules.recommend import recommend
 from rules.view.policy_settings import Policy
+from testbed.fakes.scenarios import Scenario, node, pod, ranked_names
 from tests.support import scheduler_oracle
-from tests.support.disks import ANNOTATIONS, capacity, claim, storage_classes
 from tests.support.pod_validation import assert_valid_pod
-from tests.support.scenarios import Scenario, node, pod, ranked_names
+from tests.support.requirements.disks import ANNOTATIONS, capacity, claim, storage_classes
 from tests.support.scheduler_oracle import PREFERRED, REQUIRED
 
 SIZES = {"A": 5, "B": 50, "C": 5, "D": 60}

@@ -11,7 +11,14 @@ from rules.disks.automatic_taints import TaintChange, dedication_patch, taint_ch
 from rules.disks.plan import DrivePlan
 from rules.disks.reservations import ExtenderStep, decided_spec, encode_affinity_rules, next_step, requested_spec
 from rules.disks.taints import TAINT, encode_taint
-from tests.support.disks import ANNOTATIONS, capacity, inventory_from_objects, pod, pod_with_volume, reservation
+from tests.support.requirements.disks import (
+    ANNOTATIONS,
+    capacity,
+    inventory_from_objects,
+    pod,
+    pod_with_volume,
+    reservation,
+)
 
 NODE_IDS = {"w1": "u1", "w2": "u2"}
 

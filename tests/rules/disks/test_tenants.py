@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.disks import capacity, claim, plan_for, pod, pod_with_volume, reservation
+from tests.support.requirements.disks import capacity, claim, plan_for, pod, pod_with_volume, reservation
 
 DRIVE = capacity("ac-d1", "HDDLVG", 100)
 CLAIM = claim("data", "hddlvg", 1, namespace="shop")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.scenarios import Scenario, make_workflow, node, pod, workflow_pod
+from testbed.fakes.scenarios import Scenario, make_workflow, node, pod, workflow_pod
 
 MODE = "colocation.internal/mode"
 

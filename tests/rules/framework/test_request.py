@@ -10,7 +10,7 @@ from pipeline.objects import pod_from_mapping, workflow_from_mapping
 from rules.framework.workflow_annotations import find_action_groups
 from rules.view.labels import is_valid_label_key, is_valid_label_value, label_value
 from rules.view.policy_settings import Policy
-from tests.support.scenarios import Scenario, critical_action, make_workflow, node, pod, workflow_pod
+from testbed.fakes.scenarios import Scenario, critical_action, make_workflow, node, pod, workflow_pod
 
 POLICY = Policy(mode="prefer")
 FUNCTIONS = (

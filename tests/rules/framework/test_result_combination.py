@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from rules.framework.advice import Advice
 from rules.framework.result_combination import combine
-from tests.support.fleets import to_mask
+from tests.support.requirements.fleets import to_mask
 
 
 def allow(rule: str, *ids: int, size: int = 4, hard: bool = True) -> Advice:

@@ -5,7 +5,7 @@ import hashlib
 import pytest
 
 from rules.hosts import label_keys
-from tests.support.stream_jobs import (
+from tests.support.requirements.stream_jobs import (
     APART,
     SINK,
     TOGETHER,

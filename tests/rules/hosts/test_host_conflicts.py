@@ -6,7 +6,15 @@ from pipeline.errors import BadInput
 from pipeline.records import PodSelection, SelectorRequirement, Taint
 from rules.hosts.job_parser import parse_job
 from rules.hosts.node_bitsets import StreamPod
-from tests.support.stream_jobs import expect_conflicts, expect_plan, host, hosts, job, manifests, try_plan
+from tests.support.requirements.stream_jobs import (
+    expect_conflicts,
+    expect_plan,
+    host,
+    hosts,
+    job,
+    manifests,
+    try_plan,
+)
 
 BLUE = {"streams.ibm.com/hostpool": "blue"}
 

@@ -7,8 +7,8 @@ import pytest
 
 from rules.hosts import label_keys
 from rules.view.labels import is_valid_label_value
-from tests.support.placement_oracle import schedulable_placements, valid_placements
-from tests.support.stream_jobs import constraint_labels, expect_plan, host, hosts, job, manifests
+from tests.support.requirements.placement_oracle import schedulable_placements, valid_placements
+from tests.support.requirements.stream_jobs import constraint_labels, expect_plan, host, hosts, job, manifests
 
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 

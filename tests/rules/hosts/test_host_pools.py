@@ -10,7 +10,15 @@ from pipeline.records import Taint
 from rules.hosts import label_keys
 from rules.hosts.node_bitsets import StreamPod
 from rules.hosts.plan import node_actions, release_actions
-from tests.support.stream_jobs import apply_action, expect_conflicts, expect_plan, host, hosts, job, manifests
+from tests.support.requirements.stream_jobs import (
+    apply_action,
+    expect_conflicts,
+    expect_plan,
+    host,
+    hosts,
+    job,
+    manifests,
+)
 
 SHARED = {"P": "createPool({size=2u}, Sys.Shared)"}
 EXCLUSIVE_POOL = {"P": "createPool({size=2u}, Sys.Exclusive)"}

@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 from pipeline.records import Taint
 from rules.hosts.plan import Plan, node_actions
 from rules.hosts.pod_manifests import build_manifest
-from tests.support.placement_oracle import final_states, valid_placements
-from tests.support.stream_jobs import apply_action, host, job, manifests, try_plan, without_steering
+from tests.support.requirements.placement_oracle import final_states, valid_placements
+from tests.support.requirements.stream_jobs import apply_action, host, job, manifests, try_plan, without_steering
 
 TAG = "streams.ibm.com/hostpool"
 NAMES = ["n0", "n1", "n2", "n3"]

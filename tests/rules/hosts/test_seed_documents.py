@@ -5,7 +5,7 @@ import pytest
 import yaml
 
 from rules.hosts.job_parser import parse_job
-from tests.support.stream_jobs import expect_plan, host, hosts, manifests
+from tests.support.requirements.stream_jobs import expect_plan, host, hosts, manifests
 
 FIELDS = """
 app: streams

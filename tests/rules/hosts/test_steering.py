@@ -9,8 +9,8 @@ from rules.hosts.label_keys import JOB_LABEL, PE_LABEL
 from rules.hosts.node_bitsets import StreamPod
 from rules.hosts.plan import Plan
 from rules.hosts.pod_manifests import build_manifest
-from tests.support.placement_oracle import final_states, valid_placements
-from tests.support.stream_jobs import (
+from tests.support.requirements.placement_oracle import final_states, valid_placements
+from tests.support.requirements.stream_jobs import (
     expect_conflicts,
     expect_plan,
     host,
@@ -79,7 +79,7 @@ def test_colocated_pods_are_limited_to_their_common_nodes():
     assert final_states(manifests(plan)[:1], nodes) == {("n2",)}
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_random_jobs_are_steered_exactly_if_they_have_a_dead_end():
     rng, steered = random.Random(0), 0
     for _ in range(150):

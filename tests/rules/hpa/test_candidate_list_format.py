@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from rules.framework.advice import Advice
 from rules.framework.result_combination import Combined, combine
 from rules.hpa.candidate_list_format import Partition, render_partition
-from tests.support.fleets import parse_candidates, to_mask
+from tests.support.requirements.fleets import parse_candidates, to_mask
 
 CLUSTERS = ("A", "B", "C", "D")
 

@@ -11,8 +11,8 @@ from rules.framework.advice import Advice
 from rules.hpa.cluster_placement import PlacementResult, place_applications
 from rules.hpa.fleet_capacity import Fleet, fleet_from_records
 from rules.hpa.model import PodConsumer
-from tests.support.fleets import G, fleet, intents, node, to_mask
-from tests.support.intents import allocatable, consumer, label
+from tests.support.requirements.fleets import G, fleet, intents, node, to_mask
+from tests.support.requirements.intents import allocatable, consumer, label
 
 
 def allowed(placed: PlacementResult, app: str = "app") -> list[str]:

@@ -16,8 +16,8 @@ from rules.hpa.fleet_capacity import fleet_from_records
 from rules.hpa.model import PodConsumer
 from rules.hpa.requirement_merging import merge_requirements
 from rules.hpa.resource_quantities import Contradiction
-from tests.support.fleets import fits_by_brute_force, fleet, intents, node, parse_candidates
-from tests.support.intents import allocatable, consumer, label
+from tests.support.requirements.fleets import fits_by_brute_force, fleet, intents, node, parse_candidates
+from tests.support.requirements.intents import allocatable, consumer, label
 
 pytestmark = pytest.mark.slow
 

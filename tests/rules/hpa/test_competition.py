@@ -3,8 +3,8 @@
 from rules.hpa.cluster_placement import place_applications
 from rules.hpa.fleet_capacity import fleet_from_records
 from rules.hpa.model import IntentGroup, Intents
-from tests.support import scenarios
-from tests.support.intents import allocatable, consumer
+from testbed.fakes import scenarios
+from tests.support.requirements.intents import allocatable, consumer
 
 GROUP = "projects/p/composite-apps/a/v/deployment-intent-groups/g"
 

@@ -14,7 +14,7 @@ from rules.hpa.manifest_mutation import mutate_manifests
 from rules.hpa.model import PodConsumer
 from rules.hpa.requirement_merging import ConsumerRequirement, MergedWorkload
 from rules.hpa.resource_quantities import Contradiction
-from tests.support.intents import allocatable, consumer, label
+from tests.support.requirements.intents import allocatable, consumer, label
 
 API = {"CronJob": "batch/v1", "Job": "batch/v1", "Pod": "v1", "ReplicationController": "v1"}
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.scenarios import Scenario, node, pod, running_pod
+from testbed.fakes.scenarios import Scenario, node, pod, running_pod
 
 
 def functions_with_factors(**changes) -> Scenario:

@@ -3,7 +3,7 @@
 import pytest
 
 from featurestore.factor_columns import PRESSURES, SENSITIVITIES
-from tests.support.scenarios import Scenario, node, pod, running_pod
+from testbed.fakes.scenarios import Scenario, node, pod, running_pod
 
 
 def relative_times(summaries, running, nodes="ABC", **changes):
@@ -79,11 +79,11 @@ MEASURED = {
 }
 
 
-@pytest.mark.parametrize("probability", [0.8, 1.0])
-def test_a_predicted_class_counts_like_the_measured_ones_times_its_probability(probability):
-    rare = {"class_source": "predicted", "interference_class": "noisy", "noisy_probability": probability}
+@pytest.mark.parametrize(("source", "expected"), [("predicted", 1.2), ("imported", 1.3)])
+def test_a_predicted_class_keeps_its_own_pressure_and_an_imported_one_counts_like_the_measured(source, expected):
+    rare = {"class_source": source, "interference_class": "noisy", "noisy_probability": 0.9, "pressure": 2.0}
     times = relative_times(MEASURED | {"guest/rare": rare}, {"A": "guest/rare"})
-    assert times["A"] == pytest.approx(1 + probability * 0.1 * 3, abs=0.003)
+    assert times["A"] == pytest.approx(expected, abs=0.003)
 
 
 def test_an_imported_class_leaves_the_measured_side_as_it_is():

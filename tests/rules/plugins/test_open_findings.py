@@ -12,8 +12,8 @@ from rules.recommend import Recommendation, recommend
 from rules.request_builder import build_request
 from rules.view.policy_settings import Policy
 from rules.view.view import load_view
-from tests.support.scenarios import NOW, Scenario, node
-from tests.support.snapshots import table
+from testbed.fakes.scenarios import NOW, Scenario, node
+from testbed.fakes.snapshots import table
 
 SESSIONS, IMPORTER, OTHER = "shop/job/sessions", "batch/job/importer", "shop/job/other"
 #: Node A has the lower load, so it wins unless it has a finding.
@@ -62,7 +62,7 @@ def test_a_node_with_an_open_finding_loses_the_tie(
     result = advise(workload, finding, nodes)
     assert [each.name for each in result.nodes] == ["B", "A"]
     assert [mention in " ".join(each.reasons) for each in result.nodes] == [False, True]
-    assert result.patch == ()
+    assert bool(result.patch) == (workload != OTHER)  # Only a kill of its own steers the pod.
 
 
 @pytest.mark.parametrize(("workload", "other"), [(SESSIONS, IMPORTER), (IMPORTER, SESSIONS)])

@@ -11,8 +11,7 @@ from pipeline.objects import pod_from_mapping
 from rules.recommend import Recommendation, recommend
 from rules.view.policy_settings import Policy
 from rules.view.view import load_view
-from tests.support import scheduler_oracle
-from tests.support.scenarios import (
+from testbed.fakes.scenarios import (
     NOW,
     Scenario,
     critical_action,
@@ -22,6 +21,7 @@ from tests.support.scenarios import (
     ranked_names,
     workflow_pod,
 )
+from tests.support import scheduler_oracle
 from tests.support.scheduler_oracle import PREFERRED, REQUIRED
 
 NODES = [

@@ -17,9 +17,7 @@ from rules.plugins.node_type_factors import get_node_type_factors
 from rules.view.labels import label_value
 from rules.view.policy_settings import Policy
 from rules.view.updates import Changes, apply_changes
-from tests.support import scheduler_oracle
-from tests.support.pod_validation import assert_valid_pod
-from tests.support.scenarios import (
+from testbed.fakes.scenarios import (
     NOW,
     Scenario,
     critical_action,
@@ -30,6 +28,8 @@ from tests.support.scenarios import (
     running_pod,
     workflow_pod,
 )
+from tests.support import scheduler_oracle
+from tests.support.pod_validation import assert_valid_pod
 from tests.support.scheduler_oracle import PREFERRED, REQUIRED
 
 
@@ -716,7 +716,7 @@ def test_unknown_function_avoids_noisy_functions_and_names_its_predicted_class()
     )
     recommendation = scenario.advise(pod("newf"))
     assert ranked_names(recommendation) == ["B", "A"]
-    assert any("newf is sensitive: predicted" in reason.sentence for reason in recommendation.reasons)
+    assert any("newf is sensitive, predicted" in reason.sentence for reason in recommendation.reasons)
     assert any("noisy" in reason and "20 %" in reason for reason in recommendation.nodes[1].reasons)
 
 

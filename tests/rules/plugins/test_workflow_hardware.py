@@ -6,8 +6,8 @@ import pytest
 from msgspec import structs
 
 from rules.affinity.node_terms import describe_nodes
+from testbed.fakes.scenarios import GIB, Scenario, make_workflow, node, ranked_names, workflow_pod
 from tests.support import scheduler_oracle
-from tests.support.scenarios import GIB, Scenario, make_workflow, node, ranked_names, workflow_pod
 from tests.support.scheduler_oracle import REQUIRED
 
 NODES = [

@@ -9,7 +9,7 @@ import pytest
 from rules.regions.events import Event, TransitionResult
 from rules.regions.model import Mark, Region, State
 from rules.regions.state_machine import TRANSITIONS, find_transition, step
-from tests.support.regions import (
+from tests.support.requirements.regions import (
     START_MS,
     BecameHealthy,
     BecameUnhealthy,

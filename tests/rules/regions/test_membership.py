@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from rules.regions.events import Event
 from rules.regions.model import Mark, Region, RegionStatus, State
 from rules.regions.state_machine import step, update_spec
-from tests.support.regions import (
+from tests.support.requirements.regions import (
     START_MS,
     BecameHealthy,
     BlockingCheckpointDone,

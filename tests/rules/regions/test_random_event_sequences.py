@@ -7,8 +7,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from rules.regions.events import Event, Notification, Timer, TransitionResult, timeout_event
 from rules.regions.model import Mark, Region, RegionStatus, State, restart_region
 from rules.regions.state_machine import step
-from tests.support.fake_pes import parse_notification
-from tests.support.regions import (
+from testbed.fakes.fake_pes import parse_notification
+from tests.support.requirements.regions import (
     START_MS,
     BecameHealthy,
     BecameUnhealthy,

@@ -8,7 +8,7 @@ import pytest
 from pipeline.errors import BadInput
 from rules.regions.model import State, create_region, restart_region
 from rules.regions.resource_serialization import parse_region, parse_region_spec, to_wire_format
-from tests.support.regions import BecameHealthy, CheckpointDone, RegionDriver, periodic_region
+from tests.support.requirements.regions import BecameHealthy, CheckpointDone, RegionDriver, periodic_region
 
 SPEC: dict[str, Any] = {
     "regionIndex": 3,

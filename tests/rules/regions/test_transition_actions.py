@@ -5,7 +5,7 @@ import pytest
 from rules.regions import transition_actions as actions
 from rules.regions.events import BecameHealthy, BecameUnhealthy, CheckpointDone, Timer, TimerKind, TransitionResult
 from rules.regions.model import Average, Mark, Span, State
-from tests.support.regions import periodic_region, with_status
+from tests.support.requirements.regions import periodic_region, with_status
 
 NOW = 1_000
 #: All counters differ, so that a mix-up shows.

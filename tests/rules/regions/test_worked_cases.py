@@ -1,7 +1,7 @@
 """The worked cases of consistent regions, one test each."""
 
 from rules.regions.model import restart_region
-from tests.support.regions import (
+from tests.support.requirements.regions import (
     BecameHealthy,
     BlockingCheckpointDone,
     CheckpointDone,

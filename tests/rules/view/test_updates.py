@@ -18,7 +18,7 @@ from rules.view import pod_groups
 from rules.view.policy_settings import Policy
 from rules.view.updates import Changes, apply_changes
 from rules.view.view import AssumedPod, View
-from tests.support.scenarios import (
+from testbed.fakes.scenarios import (
     GIB,
     NOW,
     Scenario,
@@ -115,7 +115,7 @@ def recommendations(scenario: Scenario, view: View) -> dict[str, Any]:
     return results
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @settings(max_examples=30, deadline=None)
 @given(histories())
 def test_updated_view_gives_the_same_recommendations_as_a_rebuilt_one(history):

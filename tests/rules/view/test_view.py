@@ -15,7 +15,7 @@ from rules.view.labels import label_value
 from rules.view.policy_settings import Policy
 from rules.view.running_pods import IDLE_CONCURRENCY
 from rules.view.view import AssumedPod, load_view
-from tests.support.scenarios import GIB, NOW, Scenario, node, pod, ranked_names, running_pod
+from testbed.fakes.scenarios import GIB, NOW, Scenario, node, pod, ranked_names, running_pod
 
 
 def concurrency_of(view):

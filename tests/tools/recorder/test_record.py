@@ -16,7 +16,7 @@ from colocation_advisor.demo import recording as demo_recording
 from colocation_advisor.demo import replay_environment
 from jobs import config
 from jobs.history import collect
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from testbed.programs.prometheus import needs_prometheus, start_prometheus
 from tools.recorder import __main__, assemble, prometheus_responses
 from tools.recorder.functions import FUNCTIONS
 
@@ -92,6 +92,7 @@ def test_finished_sessions_are_not_repeated(recording: Path) -> None:
     assert {path: path.read_bytes() for path in recording.glob("*.*")} == before
 
 
+@pytest.mark.extended
 @needs_prometheus
 @pytest.mark.prometheus
 def test_collected_cpu_time_matches_the_recording(recording: Path, tmp_path: Path) -> None:

@@ -77,7 +77,7 @@ async function load({ isRefresh = false } = {}) {
   restoreDraft();
   const zone = byId("namespaces")?.dataset.zone ?? "UTC";
   byId("zone").textContent = zone;
-  drawCharts(content, zone, (since, until) => selectScope(Object.entries({ since, until })));
+  drawCharts(content, zone, selectDraggedRange);
   requestAnimationFrame(() => (content.style.minHeight = ""));
   content.ariaBusy = "false";
   showProblem(problem);
@@ -149,7 +149,13 @@ const applyFilters = (form) => reloadWith(withParameters(new FormData(form)));
 /** Show another namespace or range. The browser's Back button returns to this one. */
 function selectScope(parameters) {
   history.pushState(null, "", withParameters(parameters));
-  load();
+  return load();
+}
+
+/** The answer about a range is at the top of a workload's page, far above most of its charts. */
+async function selectDraggedRange(since, until) {
+  await selectScope(Object.entries({ since, until }));
+  requestAnimationFrame(() => byId("why")?.scrollIntoView());
 }
 
 function withParameters(parameters) {

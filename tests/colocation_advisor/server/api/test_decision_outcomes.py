@@ -5,14 +5,15 @@ from pathlib import Path
 import httpx
 
 from colocation_advisor.server.webhook.decision_log import DecisionLog
-from featurestore.store import decision_spool as store_spool
-from featurestore.store import decisions
-from featurestore.store.database import Store
-from featurestore.store.decision_spool import Spool
-from featurestore.store.decisions import Decision
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import decisions
+from featurestore.store.tables.decisions import Decision
+from featurestore.store.writes import decision_spool as store_spool
+from featurestore.store.writes.decision_spool import Spool
 from jobs.config import Settings, StoreSettings
+from testbed.fakes.snapshots import snapshot
+from tests.support.functions.stores import NOON, minutes
 from tests.support.service import FakeBackend, serve_app
-from tests.support.stores import NOON, minutes
 
 
 def test_decision_includes_node_activations_and_median(tmp_path: Path) -> None:
@@ -43,11 +44,13 @@ def test_decision_includes_node_activations_and_median(tmp_path: Path) -> None:
         )
     )
     assert store.write(lambda con: decisions.update_outcomes(con, NOON + minutes(60))) == 1
-    backend = FakeBackend()
+    backend = FakeBackend(snapshot(NOON, {}, clusters=("east",)))
     backend.history = DecisionLog(settings.store).read  # type: ignore[method-assign,assignment]
     with serve_app(backend.app()) as url, httpx.Client(base_url=url) as client:
         items = {row["decision"]: row for row in client.get("/v1/decisions").json()["items"]}
         limited = client.get("/v1/decisions", params={"function": "guest/hello", "limit": 1}).json()["items"]
+        pages = [client.get(f"/v1/pages/placement?cluster=east&search={text}").text for text in ("hello-1", "zebra")]
+    assert "hello-1" in pages[0] and "hello-2" not in pages[0] and "matches the search" in pages[1]
     outcomes = {
         name: [row[key] for key in ("node", "compliant", "activations", "p50_ms")] for name, row in items.items()
     }

@@ -15,7 +15,7 @@ from jobs.disks.inputs import inventory_from_objects, inventory_from_snapshot
 from jobs.disks.planning_service import DiskPlanner
 from pipeline.collectors.disks import PATHS
 from pipeline.objects import disks as disk_parsing
-from tests.support.disks import capacity, claim, pod, pod_with_volume, storage_classes
+from tests.support.requirements.disks import capacity, claim, pod, pod_with_volume, storage_classes
 from tests.support.service import AT, FakeBackend, serve_app
 
 NODES = [{"kind": "Node", "metadata": {"name": f"worker-{i}", "uid": f"n{i}"}} for i in (1, 2, 3)]

@@ -9,11 +9,19 @@ from typing import Any
 import httpx
 import pytest
 
-from featurestore.store import control_store
-from featurestore.store.control_store import ControlStore
+from featurestore.store.engine import control_store
+from featurestore.store.engine.control_store import ControlStore
 from jobs.hpa import input_files
 from rules.hpa import model
-from tests.support.intents import GROUP, allocatable, create_parents, example_documents, label, meta, post_example
+from tests.support.requirements.intents import (
+    GROUP,
+    allocatable,
+    create_parents,
+    example_documents,
+    label,
+    meta,
+    post_example,
+)
 from tests.support.service import FakeBackend, serve_app
 
 pytestmark = pytest.mark.slow

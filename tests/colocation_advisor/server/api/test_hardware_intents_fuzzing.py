@@ -15,7 +15,7 @@ from schemathesis.specs.openapi.checks import (
     status_code_conformance,
 )
 
-from tests.support.intents import allocatable, create_parents, meta
+from tests.support.requirements.intents import allocatable, create_parents, meta
 from tests.support.service import FakeBackend, serve_app
 
 #: Path parameters that name existing items, so that most requests get past the parent lookup.

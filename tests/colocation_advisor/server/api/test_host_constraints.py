@@ -12,15 +12,16 @@ import jsonpatch
 import pytest
 
 from colocation_advisor.server.main import Worker
-from featurestore.store import control_store
-from featurestore.store.control_store import ControlStore
+from featurestore.store.engine import control_store
+from featurestore.store.engine.control_store import ControlStore
 from interference.registry import snapshot_file
 from jobs.config import Settings
 from jobs.streams.hosts.job_service import load_host_rules
-from tests.support.sample_snapshot import make_sample_snapshot, node_row
-from tests.support.service import review, serve_app
-from tests.support.stream_jobs import APART, TOGETHER, term
-from tests.support.waiting import wait_until
+from testbed.fakes.admission_reviews import review
+from testbed.programs.waiting import wait_until
+from tests.support.requirements.stream_jobs import APART, TOGETHER, term
+from tests.support.service import serve_app
+from tests.support.services.sample_snapshot import make_sample_snapshot, node_row
 
 pytestmark = pytest.mark.slow
 

@@ -10,15 +10,16 @@ import msgspec
 import pytest
 
 from colocation_advisor.server.auth import Token
-from featurestore.store import control_store as store_control
-from featurestore.store import decision_spool
-from featurestore.store.control_store import ControlStore
-from featurestore.store.database import Store
+from featurestore.store.engine import control_store as store_control
+from featurestore.store.engine.control_store import ControlStore
+from featurestore.store.engine.database import Store
+from featurestore.store.writes import decision_spool
 from interference.registry import snapshot_file
 from jobs.config import StoreSettings
+from testbed.fakes.admission_reviews import encode_json, review
+from testbed.fakes.snapshots import snapshot
 from tests.featurestore.store.test_decision_spool import decision
-from tests.support.service import AT, FakeBackend, encode_json, review, serve_app
-from tests.support.snapshots import snapshot
+from tests.support.service import AT, FakeBackend, serve_app
 
 
 @pytest.fixture

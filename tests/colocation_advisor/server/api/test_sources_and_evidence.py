@@ -14,9 +14,10 @@ from colocation_advisor.server.api.sources import build_sources_report
 from featurestore.snapshot import Snapshot
 from jobs.runtime import status_files
 from pipeline.errors import BadInput, TemporaryError
-from tests.support import sample_findings
-from tests.support.service import AT, FakeBackend, encode_json, make_decision, review, serve_app
-from tests.support.snapshots import snapshot
+from testbed.fakes.admission_reviews import encode_json, review
+from testbed.fakes.snapshots import snapshot
+from tests.support.service import AT, FakeBackend, make_decision, serve_app
+from tests.support.services import sample_findings
 
 HEALTH = [
     {"cluster": "c1", "source": "usage", "last_success": AT, "last_attempt": AT, "outcome": "ok", "reason": None,

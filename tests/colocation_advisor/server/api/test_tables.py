@@ -9,9 +9,10 @@ from datetime import UTC, datetime
 import httpx
 import pytest
 
-from tests.support.sample_findings import BACKUP, CART, build_snapshot
-from tests.support.service import AT, FakeBackend, encode_json, make_decision, review, serve_app
-from tests.support.snapshots import snapshot
+from testbed.fakes.admission_reviews import encode_json, review
+from testbed.fakes.snapshots import snapshot
+from tests.support.service import AT, FakeBackend, make_decision, serve_app
+from tests.support.services.sample_findings import BACKUP, CART, build_snapshot
 
 PAIRS = [
     {"cluster": "c1", "victim": "a", "aggressor": "b", "node_type": "", "status": "observed", "slowdown": 0.25,
@@ -105,7 +106,7 @@ def test_functions_default_to_all_node_types(client: httpx.Client) -> None:
     response = client.get("/v1/functions?format=csv")
     assert response.text.splitlines()[0] == (
         "function,dominant,cpu,memory,network,disk,source,activations,p50_ms,p95_ms,interference_class,class_source,"
-        "cluster"
+        "class_basis,version,earlier_class,cluster"
     )
     assert [row["activations"] for row in _rows(response)] == ["10"]
     assert [row["p50_ms"] for row in client.get("/v1/functions?node_type=t1").json()["items"]] == [11.0]
@@ -148,7 +149,7 @@ def test_invalid_parameter_is_400(client: httpx.Client, path: str, query: str, p
 "interference?status=seen", "status: 'seen' is not one of observed, predicted, unknown, shared_cause, related",),
         ("functions?dominant=gpu", "dominant: 'gpu' is not one of cpu, memory, network, disk, mixed, none"),
         ("decisions?mode=shout", "mode: 'shout' is not one of observe, declared, prefer, require"),
-        ("decisions?outcome=", "outcome: '' is not one of patched, unchanged, skipped"),
+        ("decisions?outcome=", "outcome: '' is not one of patched, held_out, unchanged, skipped"),
         ("regions?state=ASLEEP", "state: 'ASLEEP' is not one of STARTED, PROCESSING, UNHEALTHY, DRAINING, RESETTING, "
          "MAXIMUM_RESET_ATTEMPTS_REACHED, CHECKPOINT_PENDING"),
         ("interference?min_slowdown=much", "min_slowdown: 'much' is not a number of at least -1"),

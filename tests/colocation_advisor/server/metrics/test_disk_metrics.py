@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 from colocation_advisor.server.metrics.cluster import disk_metrics
 from pipeline.collectors.disks import parse_list_item
 from pipeline.collectors.kubernetes_helpers import canonical_json
+from testbed.fakes.snapshots import snapshot
 from tests.support.metrics import key, samples
-from tests.support.snapshots import snapshot
 
 AT = datetime(2026, 3, 1, 12, tzinfo=UTC)
 RECORDS = [

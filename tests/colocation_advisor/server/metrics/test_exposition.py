@@ -15,9 +15,10 @@ from colocation_advisor.server.metrics.pipeline_health import source_metrics
 from jobs.runtime import status_files
 from jobs.runtime.request_counters import ServerCounters
 from jobs.runtime.status_files import ScheduledJobStatus, SourceHealth, SupervisorStatus, WatchStatus
+from testbed.fakes.admission_reviews import encode_json, review
+from testbed.fakes.snapshots import snapshot
 from tests.support.metrics import Samples, key, samples
-from tests.support.service import AT, FakeBackend, encode_json, review, serve_app
-from tests.support.snapshots import snapshot
+from tests.support.service import AT, FakeBackend, serve_app
 
 HEALTH = [
     {"cluster": "c1", "source": "usage", "last_success": AT, "last_attempt": AT + timedelta(minutes=5),

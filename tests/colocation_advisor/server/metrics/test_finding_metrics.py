@@ -3,9 +3,9 @@
 import pytest
 
 from colocation_advisor.server.metrics.findings import finding_metrics
+from testbed.fakes.snapshots import snapshot
 from tests.support.metrics import samples
-from tests.support.sample_findings import UNTIL, loss_row, pair, wait_row
-from tests.support.snapshots import snapshot
+from tests.support.services.sample_findings import UNTIL, loss_row, pair, wait_row
 
 
 def export(*loss):

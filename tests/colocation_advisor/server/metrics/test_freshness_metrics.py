@@ -7,9 +7,9 @@ import pytest
 from colocation_advisor.server.metrics.freshness import FreshnessSeries
 from jobs.config import Settings
 from jobs.runtime.status_files import SourceHealth
+from testbed.fakes.snapshots import snapshot
 from tests.support.metrics import key, samples
-from tests.support.sample_findings import UNTIL, build_snapshot
-from tests.support.snapshots import snapshot
+from tests.support.services.sample_findings import UNTIL, build_snapshot
 
 
 @pytest.mark.parametrize(

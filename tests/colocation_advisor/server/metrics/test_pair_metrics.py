@@ -3,8 +3,8 @@
 from datetime import UTC, datetime
 
 from colocation_advisor.server.metrics.model import pair_metrics
+from testbed.fakes.snapshots import snapshot
 from tests.support.metrics import key, samples
-from tests.support.snapshots import snapshot
 
 AT = datetime(2026, 3, 1, 12, tzinfo=UTC)
 

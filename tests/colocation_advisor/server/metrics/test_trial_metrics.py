@@ -7,7 +7,7 @@ from colocation_advisor.server.metrics.trials import MAX_TRIALS, trial_metrics
 from featurestore.records.trials import ArmSummary, TrialResult, TrialStatus
 from jobs.runtime.request_counters import ServerCounters
 from pipeline.errors import CorruptFileError
-from tests.support.sample_trials import NOW, halted_status, sample_result, sample_status
+from tests.support.services.sample_trials import NOW, halted_status, sample_result, sample_status
 
 
 def read_samples(*statuses: TrialStatus) -> dict[str, float]:

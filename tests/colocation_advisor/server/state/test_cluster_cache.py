@@ -12,8 +12,8 @@ from colocation_advisor.server.state import cluster_cache
 from colocation_advisor.server.state.cluster_cache import ClusterCache
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.watch import WatchCache
-from tests.support.kube_server import KubeServer, serving
-from tests.support.waiting import wait_until
+from testbed.fakes.kube_server import KubeServer, serving
+from testbed.programs.waiting import wait_until
 
 NODES, PODS, SERVICES = "/api/v1/nodes", "/api/v1/pods", "/api/v1/services"
 NAMESPACES = "/api/v1/namespaces"
@@ -224,7 +224,7 @@ def test_deleting_a_malformed_pod_removes_it(live: ClusterCache, server: KubeSer
     assert "d1 False" in seen
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_deleted_pods_do_not_leak_memory(server: KubeServer, tmp_path: Path) -> None:
     """OpenWhisk labels each pod with its own name, which would leak about 900 bytes per pod."""
     live = ClusterCache(KubernetesClient(kubeconfig=server.kubeconfig(tmp_path)), annotations=())
@@ -274,7 +274,7 @@ def test_expired_watch_relists_and_drops_missing_objects(live: ClusterCache, ser
 def test_staleness_is_known_after_the_first_list(live: ClusterCache, server: KubeServer, tmp_path: Path) -> None:
     wait_until(lambda: all(age is not None and age < 60 for age in live.staleness().values()))
     unsynced = ClusterCache(KubernetesClient(kubeconfig=server.kubeconfig(tmp_path)), annotations=())
-    kinds = ("nodes", "pods", "services", "namespaces", "workflows")
+    kinds = ("nodes", "pods", "services", "namespaces", "workflows", "resourcequotas")
     assert unsynced.staleness() == dict.fromkeys(kinds)
     assert not unsynced.synced
 

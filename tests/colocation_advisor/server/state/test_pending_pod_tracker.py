@@ -15,9 +15,9 @@ from pipeline.objects import pod_from_mapping
 from rules.view.policy_settings import Policy
 from rules.view.running_pods import pick_expected_node
 from rules.view.view import index_snapshot
-from tests.support.scenarios import NOW, Scenario, node, pod, running_pod
+from testbed.fakes.admission_reviews import review as reviewed
+from testbed.fakes.scenarios import NOW, Scenario, node, pod, running_pod
 from tests.support.service import FixedState
-from tests.support.service import review as reviewed
 
 POLICY = Policy(mode="prefer")
 SCENARIO = Scenario(

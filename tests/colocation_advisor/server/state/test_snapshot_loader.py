@@ -14,9 +14,9 @@ import pytest
 from colocation_advisor.server.state.snapshot_loader import UNREADABLE, StateLoader
 from featurestore.snapshot import TABLES, Snapshot, empty_snapshot
 from interference.registry import snapshot_file
+from testbed.programs.waiting import wait_until
 from tests.support.logs import capture_logs
 from tests.support.service import AT
-from tests.support.waiting import wait_until
 
 
 @dataclasses.dataclass(frozen=True)
@@ -212,7 +212,7 @@ def test_snapshot_is_retried_after_a_view_error(tmp_path: Path) -> None:
     assert not state.refresh()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_readers_see_consistent_states_during_reloads(tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
     snapshot_file.write_snapshot(_snapshot("v0"), path)

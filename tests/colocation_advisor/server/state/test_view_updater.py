@@ -14,7 +14,8 @@ from jobs.config.client_factories import ServedCluster
 from rules.view import updates
 from rules.view.policy_settings import Policy
 from rules.view.view import AssumedPod, View
-from tests.support.sample_snapshot import (
+from tests.support.service import AT
+from tests.support.services.sample_snapshot import (
     AGGRESSOR,
     AGGRESSOR_LABELS,
     VICTIM,
@@ -23,7 +24,6 @@ from tests.support.sample_snapshot import (
     placement_row,
     workflow_row,
 )
-from tests.support.service import AT
 
 NODES = [node_row("a"), node_row("b")]
 

@@ -12,12 +12,22 @@ import msgspec
 import pytest
 
 from diagnosis.problems.published import encode_plan, rank_model
-from featurestore.records.finding_parts import Action, ActionKind
+from featurestore.records.actions import Action, ActionKind
 from featurestore.snapshot import Snapshot
 from rules.hosts.label_keys import JOB_LABEL, PE_LABEL
-from tests.support.sample_findings import BACKUP, CART, ENCODE, UNTIL, WEB, assessment, build_snapshot, loss_row, pair
+from testbed.fakes.snapshots import table
 from tests.support.service import FakeBackend, serve_app
-from tests.support.snapshots import table
+from tests.support.services.sample_findings import (
+    BACKUP,
+    CART,
+    ENCODE,
+    UNTIL,
+    WEB,
+    assessment,
+    build_snapshot,
+    loss_row,
+    pair,
+)
 
 MIB = 2**20
 NOON = "2026-03-01 12:00"
@@ -172,7 +182,7 @@ def test_a_problem(open_page: OpenPage) -> None:
         "State": "active",
     }
     assert {header: page.read_column("Victims", header)[0] for header in expected} == expected
-    assert re.search("batch/backup slowed down shop/cart.*Step 2: Help cart.*Because.*Victims", page.text)
+    assert re.search("batch/backup slowed down shop/cart.*What to do.*Help cart.*Because.*Victims", page.text)
 
 
 def test_workloads(open_page: OpenPage) -> None:

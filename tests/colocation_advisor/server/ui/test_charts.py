@@ -14,11 +14,11 @@ from diagnosis.team_access.namespaces import make_alias
 from featurestore.records.causes import Cause
 from featurestore.records.findings import Subject
 from featurestore.snapshot import Snapshot
-from featurestore.store.database import Store
-from tests.support import team_cluster
-from tests.support.plan_clusters import WEB
-from tests.support.sample_findings import CART, UNTIL, build_snapshot
+from featurestore.store.engine.database import Store
+from testbed.fakes.plan_clusters import WEB
 from tests.support.service import FakeBackend, serve_app
+from tests.support.services import team_cluster
+from tests.support.services.sample_findings import CART, UNTIL, build_snapshot
 
 KILLED_AT = (UNTIL - timedelta(hours=20)).timestamp()
 

@@ -11,11 +11,11 @@ import pytest
 from featurestore.records.causes import IncidentCause
 from featurestore.records.incidents import HarmKind, IncidentVictim
 from featurestore.snapshot import Snapshot
-from tests.support.memory_incident import explain_recorded_kill
-from tests.support.sample_findings import UNTIL, WEB, build_snapshot
-from tests.support.sample_incidents import build_kill
+from testbed.fakes.snapshots import table
 from tests.support.service import FakeBackend, serve_app
-from tests.support.snapshots import table
+from tests.support.services.memory_incident import explain_recorded_kill
+from tests.support.services.sample_findings import UNTIL, WEB, build_snapshot
+from tests.support.services.sample_incidents import build_kill
 
 RECORDED = explain_recorded_kill(UNTIL)
 

@@ -13,14 +13,15 @@ import pytest
 from colocation_advisor.server.ui import overview
 from diagnosis.problems import published
 from diagnosis.problems.published import encode_plan, rank_model
+from featurestore.records.actions import Action, ActionKind
 from featurestore.records.causes import Cause
-from featurestore.records.finding_parts import Action, ActionKind, FindingState
+from featurestore.records.finding_parts import FindingState
 from featurestore.records.findings import Findings, NoisyNeighbour, Subject, Unexplained
 from featurestore.snapshot import empty_snapshot
-from pipeline.inventory import Inventory
-from tests.support.sample_findings import CART, ENCODE, UNTIL, WEB, build_snapshot, hour_row, loss_row
+from pipeline.monitoring.inventory import Inventory
+from testbed.fakes.snapshots import table
 from tests.support.service import FakeBackend, serve_app
-from tests.support.snapshots import table
+from tests.support.services.sample_findings import CART, ENCODE, UNTIL, WEB, build_snapshot, hour_row, loss_row
 
 pytestmark = pytest.mark.slow
 

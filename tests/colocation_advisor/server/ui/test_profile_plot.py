@@ -7,10 +7,10 @@ import httpx
 import pytest
 
 from colocation_advisor.cli.output import render_table
+from testbed.fakes.snapshots import table
 from tests.colocation_advisor.server.ui.test_cells import Page
-from tests.support.sample_findings import assessment, build_snapshot
 from tests.support.service import FakeBackend, serve_app
-from tests.support.snapshots import table
+from tests.support.services.sample_findings import assessment, build_snapshot
 
 #: A pressure of 1 causes a slowdown of 10 %, so a function is noisy from a pressure of 0.5 on.
 FIGURES = {"both": (0.3, 2.0), "noisy": (0.03, 0.6), "sensitive": (0.06, 0.4), "neutral": (0.01, 0.1)}

@@ -12,7 +12,7 @@ from colocation_advisor.server.auth import Token
 from tests.support.service import FakeBackend, serve_app
 
 FILES = {item.name: item for item in resources.files("colocation_advisor.server.ui").joinpath("static").iterdir()}
-FILES["findings.css"] = resources.files("colocation_advisor.report").joinpath("findings.css")
+FILES["findings.css"] = resources.files("colocation_advisor.report.render").joinpath("findings.css")
 
 
 @pytest.fixture(scope="module")

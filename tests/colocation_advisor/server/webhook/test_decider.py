@@ -32,8 +32,8 @@ from rules.request_builder import build_request
 from rules.view.labels import label_value
 from rules.view.policy_settings import Policy
 from rules.view.view import load_view
-from tests.support.metrics import InspectableCounters
-from tests.support.scenarios import (
+from testbed.fakes.admission_reviews import review as reviewed
+from testbed.fakes.scenarios import (
     NOW,
     Scenario,
     critical_action,
@@ -43,9 +43,9 @@ from tests.support.scenarios import (
     running_pod,
     workflow_pod,
 )
-from tests.support.scenarios import pod as new_pod
+from testbed.fakes.scenarios import pod as new_pod
+from tests.support.metrics import InspectableCounters
 from tests.support.service import FixedState
-from tests.support.service import review as reviewed
 
 POLICY = Policy(
     mode="prefer", namespaces={"quiet": "observe", "strict": "require"}, across_namespaces=frozenset({"open"}),

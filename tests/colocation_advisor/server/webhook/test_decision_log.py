@@ -12,9 +12,9 @@ import pytest
 
 from colocation_advisor.server.webhook import decision_log
 from colocation_advisor.server.webhook.decision_log import DecisionLog
-from featurestore.store.database import Store
-from featurestore.store.decision_spool import Spool, flush_spool
-from featurestore.store.decisions import Decision
+from featurestore.store.engine.database import Store
+from featurestore.store.tables.decisions import Decision
+from featurestore.store.writes.decision_spool import Spool, flush_spool
 from jobs.config import StoreSettings
 from pipeline.errors import TemporaryError
 from tests.support.service import AT

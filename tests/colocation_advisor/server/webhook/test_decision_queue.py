@@ -10,8 +10,8 @@ from colocation_advisor.server.webhook import decision_log
 from colocation_advisor.server.webhook.admission_review import AdmissionRequest, GroupVersionKind
 from colocation_advisor.server.webhook.decision_log import DecisionQueue
 from colocation_advisor.server.webhook.handler import AdmissionResult
+from testbed.programs.waiting import wait_until
 from tests.support.service import AT, make_decision
-from tests.support.waiting import wait_until
 
 
 def _result(number: int) -> AdmissionResult:

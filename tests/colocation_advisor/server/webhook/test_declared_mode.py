@@ -9,9 +9,10 @@ from colocation_advisor.server.webhook import admission_review
 from colocation_advisor.server.webhook.advisor import Advisor
 from colocation_advisor.server.webhook.decider import Decider
 from rules.view.policy_settings import Policy
-from tests.support.scenarios import NOW, Scenario, make_workflow, node, pod, running_pod, workflow_pod
+from testbed.fakes.admission_reviews import encode_json, review
+from testbed.fakes.scenarios import NOW, Scenario, make_workflow, node, pod, running_pod, workflow_pod
 from tests.support.scheduler_oracle import REQUIRED
-from tests.support.service import FixedState, encode_json, review
+from tests.support.service import FixedState
 
 SCENARIO = Scenario(
     [node("n0", {"gpu": "yes"}), node("n1", {"gpu": "yes"}), node("n2")],

@@ -18,8 +18,9 @@ from msgspec.structs import replace
 from colocation_advisor.server.webhook.admission_review import AdmissionRequest
 from colocation_advisor.server.webhook.handler import AdmissionResult
 from pipeline.errors import BadInput
+from testbed.fakes.admission_reviews import encode_json, review
 from tests.support.logs import capture_logs
-from tests.support.service import FakeBackend, encode_json, make_decision, review, serve_app
+from tests.support.service import FakeBackend, make_decision, serve_app
 
 
 @pytest.fixture(scope="module")

@@ -8,13 +8,13 @@ from colocation_advisor.server.state.assumed_pods import AssumedPods
 from colocation_advisor.server.webhook.admission_review import decode_review
 from colocation_advisor.server.webhook.advisor import Advisor
 from colocation_advisor.server.webhook.decider import Decider
-from featurestore.store import decisions
-from featurestore.store.database import Store
-from featurestore.store.decision_spool import Spool, flush_spool, get_decision
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import decisions
+from featurestore.store.writes.decision_spool import Spool, flush_spool, get_decision
 from rules.view.policy_settings import Policy
-from tests.support.scenarios import NOW, Scenario, node, pod, running_pod
+from testbed.fakes.admission_reviews import review as reviewed
+from testbed.fakes.scenarios import NOW, Scenario, node, pod, running_pod
 from tests.support.service import FixedState
-from tests.support.service import review as reviewed
 
 SCENARIO = Scenario(
     [node("A"), node("B")],

@@ -13,9 +13,10 @@ from colocation_advisor.server.webhook.advisor import Advisor
 from colocation_advisor.server.webhook.decider import Decider
 from colocation_advisor.server.webhook.handler import AdmissionHandler, AdmissionResult
 from rules.view.policy_settings import Policy
+from testbed.fakes.admission_reviews import review
+from testbed.fakes.scenarios import NOW, Scenario, critical_action, make_workflow, node, workflow_pod
 from tests.support.metrics import InspectableCounters
-from tests.support.scenarios import NOW, Scenario, critical_action, make_workflow, node, workflow_pod
-from tests.support.service import FixedState, review
+from tests.support.service import FixedState
 
 SCENARIO = Scenario(
     [node("A", {"gpu": "yes"}), node("B")],

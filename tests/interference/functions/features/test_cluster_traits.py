@@ -5,11 +5,11 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
-from benchmarks.simulation.independent import functionsim
 from featurestore.schemas import OTHER_PODS
 from interference.functions.features.other_pods import build_other_pods, measure_busy_usage
 from interference.functions.features.related_pairs import find_related_by_timing
 from interference.functions.features.saturation import Executions, fit_capacity, measure_saturation
+from testbed.simulation.independent import functionsim
 
 SECOND = 1_000_000
 
@@ -81,7 +81,7 @@ def test_the_200_heaviest_workloads_are_tested():
     assert measure_busy_usage(windows(**heavy, light=[0.0, 0.0, 1.0, 1.0]), ()).keys() == heavy.keys()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_finds_the_capacity_of_nodes_that_are_far_overloaded():
     """In this cluster, up to 70 activations share four cores. A typical activation needs one."""
     runs = functionsim.simulate(29101, 20_000, full_nodes=True).activations
@@ -91,3 +91,12 @@ def test_finds_the_capacity_of_nodes_that_are_far_overloaded():
     fit = fit_capacity(Executions(*codes, start, end, (end - start) / SECOND, np.ones(len(runs), bool)), 20, 2)
     assert fit.response == pytest.approx(1.0, abs=0.1)
     assert fit.capacity[:2] == pytest.approx(4.0, rel=0.25)
+
+
+@pytest.mark.parametrize("length_s", [250, 400])
+def test_long_runs_in_a_short_history_call_nobody(length_s):
+    rng = np.random.default_rng(length_s)
+    start = np.sort(rng.integers(0, 360 * SECOND, 20_000))
+    function = ((rng.random(len(start)) < 0.1) & (start < 100 * SECOND)).astype(np.int32)
+    end = start + np.where(function == 1, length_s * SECOND, 50_000)
+    assert not find_related_by_timing(function, start, end, np.arange(len(start), dtype=np.int32)).pairs

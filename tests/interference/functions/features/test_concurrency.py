@@ -5,11 +5,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from interference.functions.features.concurrency import (
-    ClusterActivity,
-    build_integrals,
-)
-from tests.support.concurrency import mean_concurrency
+from interference.functions.features.concurrency import ClusterActivity
+from tests.support.functions.concurrency import build_integrals, mean_concurrency
 
 
 def test_integrals_match_a_hand_calculation():

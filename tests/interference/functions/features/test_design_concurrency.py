@@ -8,13 +8,12 @@ import pytest
 
 from featurestore.features.exposure import to_matrix
 from interference.functions.features import design_matrix
-from interference.functions.features.concurrency import build_integrals
 from interference.functions.regression.victim_fit import fit_victim
 from interference.functions.types import EstimatorOptions
 from interference.training.engines.base import TrainingData, TrainingOptions
 from interference.training.engines.slice_fit import prepare_data
-from tests.support.concurrency import add_cluster_concurrency, mean_concurrency
-from tests.support.history import BEGIN_US, simulate_history
+from tests.support.functions.concurrency import add_cluster_concurrency, build_integrals, mean_concurrency
+from tests.support.functions.history import BEGIN_US, simulate_history
 
 ALL_PLACEBOS = EstimatorOptions(column_overlaps=0.0, placebo_overlaps=0.0)
 
@@ -35,7 +34,9 @@ def runs():
 
 @pytest.mark.slow
 def test_concurrency_matches_the_reference(runs):
-    integrals = build_integrals(runs.function.astype(np.int64), runs.start / 1e6, runs.end / 1e6, len(runs.functions))
+    integrals = build_integrals(
+        runs.function.astype(np.int64), runs.without_startups().start / 1e6, runs.end / 1e6, len(runs.functions)
+    )
     n_fitted = 0
     for design in design_matrix.iter_designs(runs, design_matrix.compute_exposure(runs), ALL_PLACEBOS):
         concurrency = design.concurrency
@@ -78,6 +79,7 @@ def test_exposure_pairs_all_draws_of_different_functions_but_equal_draws_of_one(
         runs.take(np.arange(3)),
         function=np.array([0, 0, 1], np.int32),
         start=np.zeros(3, np.int64),
+        ready=None,
         end=np.full(3, 1000),
         node=draws[:, 0],
         node_draws=draws,
@@ -94,6 +96,7 @@ def test_a_drain_is_exposed_to_a_function_but_is_no_load_for_it(runs, draws):
         functions=pa.array(["guest/resize", "regions:shop/job/0"]),
         function=np.array([0, 1], np.int32),
         start=np.zeros(2, np.int64),
+        ready=None,
         end=np.full(2, 1000),
         node=np.zeros(2, np.int32),
         node_draws=draws,

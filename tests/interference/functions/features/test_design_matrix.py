@@ -1,5 +1,7 @@
 """Test design matrices against pairwise overlaps."""
 
+from dataclasses import replace
+
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -7,6 +9,7 @@ import pytest
 from interference.functions.features.activation_arrays import Activations
 from interference.functions.features.design_matrix import compute_exposure, iter_designs
 from interference.functions.types import EstimatorOptions
+from tests.support.functions.activation_arrays import make_activations
 
 N, FUNCTIONS, MS = 120, 7, 1_000
 NAMES = pa.array([f"f{code}" for code in range(FUNCTIONS)])
@@ -55,3 +58,12 @@ def test_rows_match_pairwise_overlaps(activations):
             assert design.indices[entries].tolist() == np.flatnonzero(expected).tolist()
             np.testing.assert_allclose(design.values[entries], expected[expected > 0], rtol=1e-12)
     assert sorted(all_rows) == np.flatnonzero(activations.is_training_row).tolist()
+
+
+def test_the_start_of_a_runtime_is_a_covariate_and_no_overlap():
+    """f0 runs from 0 to 1,000 ms. f1 starts cold at 600 ms, is ready at 900 ms, and ends at 1,100 ms."""
+    runs = make_activations([0, 600 * MS], [1000 * MS, 1100 * MS], [0, 1], [0, 0])
+    runs = replace(runs, ready=np.array([0, 900 * MS]))
+    warm, cold = iter_designs(runs, compute_exposure(runs), EstimatorOptions(), [0, 1])
+    assert (warm.values, warm.startups) == pytest.approx((0.1, 0.3))
+    assert (cold.values, cold.startups) == pytest.approx((0.5, 0.0))

@@ -10,7 +10,7 @@ from featurestore.features.exposure import to_matrix
 from interference.functions.features.design_matrix import compute_work_exposure, iter_work_designs
 from interference.functions.features.lineage import build_lineage
 from interference.functions.types import EstimatorOptions
-from tests.support.activation_arrays import make_activations
+from tests.support.functions.activation_arrays import make_activations
 
 SECOND = 1_000_000
 SEQUENCE = -1

@@ -9,7 +9,7 @@ import pytest
 from colocation_advisor import FunctionInterferenceModel, datasets
 from interference.functions.features.activation_arrays import Activations
 from interference.functions.features.stalls import trim_stalls
-from tests.support.activation_arrays import make_activations
+from tests.support.functions.activation_arrays import make_activations
 
 SECOND = 1_000_000
 TRUE_PAIR = ("guest/resize", "guest/train")
@@ -39,8 +39,8 @@ def test_a_stall_is_long_and_rare(seconds: list[float], stalls: list[int]) -> No
     assert list_stalls(run_in_turn(seconds)) == stalls
 
 
-@pytest.mark.parametrize("kind", ["version", "cold"])
-def test_a_slow_new_version_or_cold_start_is_no_stall(kind: str) -> None:
+@pytest.mark.parametrize("kind", ["version", "cold", "node_type"])
+def test_a_slow_new_version_cold_start_or_type_of_node_is_no_stall(kind: str) -> None:
     activations = run_in_turn([0.1] * 57 + [5.0, 5.0, 40.0])
     is_rare = np.arange(60) >= 57
     activations = replace(activations, **{kind: is_rare.astype(getattr(activations, kind).dtype)})
@@ -84,6 +84,7 @@ def test_frozen_nodes_change_no_finding() -> None:
     assert find_pairs(activations) == {TRUE_PAIR: pytest.approx(0.5, abs=0.05)}
 
 
+@pytest.mark.extended_cases
 @pytest.mark.slow
 @pytest.mark.parametrize(("stride", "seconds"), [(5, 2), (10, 20)])
 def test_an_aggressor_that_stalls_some_of_its_victims_is_found(stride: int, seconds: int) -> None:

@@ -5,12 +5,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from benchmarks.simulation.pair_matrices import estimate_pairs, to_dense
 from featurestore.records.verdicts import PairStatus
 from interference.functions.regression.victim_fit import fit_victim
 from interference.functions.types import EstimatorOptions, VictimFit, to_sparse_fit
+from testbed.simulation.pair_matrices import estimate_pairs, to_dense
+from tests.support.functions.victim_designs import make_design, random_exposures, slowdown_factor
 from tests.support.strict_warnings import warnings_as_errors
-from tests.support.victim_designs import make_design, random_exposures, slowdown_factor
 
 NAN = float("nan")
 
@@ -80,10 +80,8 @@ def test_interfering_harmless_and_rarely_seen_pairs():
     assert table.status[harmless] == PairStatus.OBSERVED
     assert table.probability[harmless] < 0.05
     assert not table.discovered[harmless]
-    assert table.status[sparse_pair] == PairStatus.UNKNOWN  # The aggressor has too few overlaps with anybody.
-    assert np.isnan(
-        [table.probability[sparse_pair], table.slowdown[sparse_pair], table.low[sparse_pair], table.high[sparse_pair]]
-    ).all()
+    assert (table.status[sparse_pair], table.verdict[sparse_pair]) == (PairStatus.PREDICTED, "unknown")
+    assert table.low[sparse_pair] < 0.8 < table.high[sparse_pair]
     assert table.status[row(table, 2, 0)] == PairStatus.UNKNOWN
     assert table.effective_overlaps[sparse_pair] == 20
 
@@ -158,8 +156,8 @@ def test_no_functions_give_an_empty_table():
 
 
 @pytest.mark.slow
-def test_functions_that_ran_once_stay_unknown():
-    """Of 40 functions, 36 ran once. They cause no warning and get no estimate."""
+def test_functions_that_ran_once_get_no_verdict():
+    """Of 40 functions, 36 ran once. They cause no warning and accuse nobody."""
     rng = np.random.default_rng(1)
     fits = []
     for victim in range(40):
@@ -176,7 +174,7 @@ def test_functions_that_ran_once_stay_unknown():
     assert table.status[row(table, 0, 1)] == PairStatus.OBSERVED
     assert table.probability[row(table, 0, 1)] > 0.95
     rare = (table.victim >= 4) | (table.aggressor >= 4)
-    assert {table.status[at] for at in np.flatnonzero(rare)} == {PairStatus.UNKNOWN}
+    assert {table.verdict[at] for at in np.flatnonzero(rare)} == {"unknown"}
     assert np.isnan(table.probability[rare]).all()
 
 
@@ -194,7 +192,7 @@ def test_collinear_aggressors_are_not_blamed_with_confidence():
 
 def test_too_few_overlaps_give_unknown():
     fits = [make_fit(0, [0.8], [0.05], [200])]
-    assert classify_dense(fits, replace(EstimatorOptions(), min_overlaps=500)).status == [PairStatus.UNKNOWN]
+    assert classify_dense(fits, replace(EstimatorOptions(), min_overlaps=500)).verdict == ["unknown"]
 
 
 def sparse_fits(functions, overlapped):

@@ -4,16 +4,11 @@ import numpy as np
 import pytest
 from scipy import integrate, stats
 
-from interference.functions.pairs.mixture import (
-    GRID,
-    Mixture,
-    benjamini_hochberg,
-    component_masses,
-    fit_mixture,
-    grid_likelihood,
-    summarize_posterior,
-)
-from interference.functions.pairs.systematic_error import RELATIVE_ERROR, SYSTEMATIC_ERROR
+from interference.functions.pairs.classify import benjamini_hochberg
+from interference.functions.pairs.mixture import GRID, Mixture, grid_likelihood, log_normal
+from interference.functions.thresholds import MODEL
+from testbed.simulation.pair_matrices import estimate_pairs
+from tests.interference.functions.pairs.test_classify import make_fit
 
 #: The fifteen p values of Benjamini and Hochberg (1995), section 3.2: at .05 the first four are discoveries.
 PUBLISHED = (
@@ -37,40 +32,19 @@ def test_nan_p_values_are_ignored():
     assert benjamini_hochberg(np.zeros(0), 0.05).tolist() == []
 
 
-def make_mixture(share=0.12):
-    return Mixture(*component_masses(0.012, np.log(0.25), 0.45, 0.05), share, 1.0)
+@pytest.mark.parametrize(("estimate", "error"), [(0.3, 0.1), (0.1, 0.1), (0.0, 0.03), (0.8, 0.4), (0.116, 0.041)])
+def test_the_grid_matches_quadrature(estimate, error):
+    """Bayes' rule with the continuous densities, integrated by SciPy."""
+    prior = stats.lognorm(1.0, scale=0.08)
 
+    def density(slowdown):
+        true = np.log1p(slowdown)
+        sd = np.linalg.norm([error, MODEL.systematic_error, MODEL.relative_error * min(true, estimate)])
+        return stats.norm.pdf(estimate, true, sd) * prior.pdf(slowdown)
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("estimate", "error", "prior"),
-    [(0.3, 0.1, 0.12), (0.1, 0.1, 0.12), (0.0, 0.03, 0.5), (0.8, 0.4, 0.05), (np.log(1.123), 0.046 / 1.123, 0.2)],
-)
-def test_posterior_matches_quadrature(estimate, error, prior):
-    """Bayes' rule with the continuous densities, integrated by scipy, not on the grid."""
-    null = stats.halfnorm(scale=0.012)
-    interfering = stats.lognorm(0.45, scale=0.25)
-
-    def likelihood(s):
-        return stats.norm.pdf(
-            estimate, np.log1p(s), np.linalg.norm([error, SYSTEMATIC_ERROR, RELATIVE_ERROR * estimate])
-        )
-
-    below = integrate.quad(lambda s: likelihood(s) * null.pdf(s), 0, 0.05)[0] / null.cdf(0.05)
-    above = integrate.quad(lambda s: likelihood(s) * interfering.pdf(s), 0.05, 8, limit=400)[0] / interfering.sf(0.05)
-    expected = prior * above / (prior * above + (1 - prior) * below)
-    probability, _, _, _ = summarize_posterior(
-        make_mixture(), np.array([estimate]), np.array([error]), np.array([prior]), 0.9
-    )
-    assert probability[0] == pytest.approx(expected, abs=0.01)
-
-
-def test_posterior_without_an_estimate_is_the_prior():
-    probability, median, low, high = summarize_posterior(
-        make_mixture(), np.array([np.nan]), np.array([np.nan]), np.array([0.3]), 0.9
-    )
-    assert probability[0] == pytest.approx(0.3, abs=1e-6)
-    assert low[0] <= median[0] <= high[0]
+    below, above = (integrate.quad(density, *ends, limit=400)[0] for ends in ((0, 0.05125), (0.05125, 8)))
+    [masses] = grid_likelihood(np.array([estimate]), np.array([error])) * log_normal(np.log([0.08]), np.ones(1))
+    assert masses[GRID > 0.05].sum() / masses.sum() == pytest.approx(above / (below + above), abs=0.01)
 
 
 def simulate_pairs(count, share, seed):
@@ -79,32 +53,29 @@ def simulate_pairs(count, share, seed):
     null = np.minimum(np.abs(rng.normal(0, 0.012, count)), 0.049)
     slowdown = np.where(interferes, np.maximum(np.exp(rng.normal(np.log(0.25), 0.45, count)), 0.0501), null)
     error = rng.uniform(0.02, 0.12, count)
-    return slowdown, interferes, np.log1p(slowdown) + rng.normal(0, np.hypot(error, SYSTEMATIC_ERROR)), error
+    return slowdown, interferes, np.log1p(slowdown) + rng.normal(0, np.hypot(error, MODEL.systematic_error)), error
 
 
-def test_fit_recovers_the_true_mixture():
-    _, _, estimate, error = simulate_pairs(6000, 0.15, 1)
-    fitted = fit_mixture(estimate, error, 0.05)
-    assert fitted.share == pytest.approx(0.15, abs=0.02)
-    median = np.exp(np.sum(fitted.interfering * np.log(np.maximum(GRID, 1e-9))))
-    assert median == pytest.approx(0.25, rel=0.1)
+@pytest.mark.parametrize("is_predictable", [False, True])
+def test_a_prediction_counts_as_far_as_it_has_predicted_other_pairs(is_predictable):
+    slowdown, _, estimate, error = simulate_pairs(2000, 0.15, 1)
+    expected = slowdown + 1e-3 if is_predictable else np.full(2000, 2.0)
+    mixture = Mixture(0.05)
+    mixture.fit(grid_likelihood(estimate, error), expected, np.zeros(2000))
+    [prior] = mixture.masses(np.array([2.0]), np.zeros(1))
+    assert prior[GRID > 0.05].sum() == pytest.approx(1.0 if is_predictable else 0.15, abs=0.04)
 
 
+@pytest.mark.slow
 def test_probabilities_and_intervals_are_calibrated():
-    slowdown, interferes, estimate, error = simulate_pairs(6000, 0.15, 2)
-    fitted = fit_mixture(estimate, error, 0.05)
-    probability, _, low, high = summarize_posterior(fitted, estimate, error, np.full(6000, fitted.share), 0.9)
+    slowdown, interferes, estimate, error = (each.reshape(75, 75) for each in simulate_pairs(75**2, 0.15, 2))
+    se = error * np.exp(estimate)
+    table = estimate_pairs([make_fit(row, np.expm1(estimate[row]), se[row], [100] * 75) for row in range(75)])
     for first, last in ((0.0, 0.1), (0.1, 0.5), (0.5, 0.9), (0.9, 1.01)):
-        chosen = (probability >= first) & (probability < last)
-        assert interferes[chosen].mean() == pytest.approx(probability[chosen].mean(), abs=0.06)
-    inside = (slowdown >= low - 0.005) & (slowdown <= high + 0.005)
+        chosen = (table.probability >= first) & (table.probability < last)
+        assert interferes.ravel()[chosen].mean() == pytest.approx(table.probability[chosen].mean(), abs=0.06)
+    inside = (slowdown.ravel() >= table.low - 0.005) & (slowdown.ravel() <= table.high + 0.005)
     assert 0.88 <= inside.mean() <= 0.98  # harmless pairs at the edge of the grid are always covered
-
-
-def test_understated_errors_are_widened():
-    rng = np.random.default_rng(3)
-    fitted = fit_mixture(rng.normal(0, 0.08, 2000), np.full(2000, 0.05), 0.05)
-    assert fitted.error_scale == pytest.approx(np.sqrt(0.08**2 - SYSTEMATIC_ERROR**2) / 0.05, abs=0.15)
 
 
 def test_likelihood_is_finite_far_below_the_grid():

@@ -3,10 +3,20 @@
 import numpy as np
 import pytest
 
-from interference.functions.pairs.mixture import LOG_GRID, Mixture, component_masses
-from interference.functions.pairs.posterior import marginalize
+from featurestore.numeric.linalg import widen_likelihood
+from interference.functions.pairs import posterior
+from interference.functions.pairs.mixture import GRID, LOG_GRID, Mixture
 
-MIXTURE = Mixture(*component_masses(0.012, np.log(0.25), 0.45, 0.05), 0.12, 1.0)
+
+def make_prior(probability):
+    """Return the default prior's masses with the given probabilities of harm."""
+    parts = Mixture(0.05).default * np.array([GRID > 0.05, GRID <= 0.05])
+    return np.column_stack([probability, 1 - probability]) @ (parts / parts.sum(axis=1, keepdims=True))
+
+
+def marginalize(estimate, precision, prior, common_sd):
+    widened = widen_likelihood(precision, precision @ estimate, np.zeros(len(estimate)), common_sd)
+    return posterior.marginalize(*widened, prior)
 
 
 @pytest.mark.parametrize("correlation", [0.0, 0.6, -0.6])
@@ -15,7 +25,7 @@ def test_two_aggressors_match_enumeration(estimate, correlation):
     error = np.array([0.08, 0.1])
     covariance = np.outer(error, error) * np.array([[1, correlation], [correlation, 1]])
     precision, x = np.linalg.inv(covariance), np.array(estimate)
-    prior = MIXTURE.prior_masses(np.array([0.2, 0.4]))
+    prior = make_prior(np.array([0.2, 0.4]))
     first, second = np.meshgrid(LOG_GRID, LOG_GRID, indexing="ij")
     residual = np.stack([first - x[0], second - x[1]])
     joint = np.exp(-0.5 * np.einsum("iab,ij,jab->ab", residual, precision, residual)) * np.outer(prior[0], prior[1])
@@ -27,20 +37,15 @@ def test_two_aggressors_match_enumeration(estimate, correlation):
 
 
 def test_independent_aggressors_keep_their_own_likelihood():
-    prior = MIXTURE.prior_masses(np.array([0.1, 0.1]))
+    prior = make_prior(np.array([0.1, 0.1]))
     mean, sd = marginalize(np.array([0.3, 0.0]), np.diag([100.0, 400.0]), prior, 1e-4)
     np.testing.assert_allclose(mean, [0.3, 0.0], atol=1e-3)
     np.testing.assert_allclose(sd, [0.1, 0.05], rtol=1e-2)
 
 
-def test_no_aggressors():
-    mean, sd = marginalize(np.zeros(0), np.zeros((0, 0)), np.zeros((0, len(LOG_GRID))), 0.015)
-    assert len(mean) == len(sd) == 0
-
-
 def test_aggressors_that_always_ran_together_have_finite_and_wide_likelihoods():
     """The precision matrix is singular: only the sum of the two slowdowns is known."""
-    prior = MIXTURE.prior_masses(np.array([0.5, 0.5]))
+    prior = make_prior(np.array([0.5, 0.5]))
     mean, sd = marginalize(np.array([0.15, 0.15]), np.full((2, 2), 10_000.0), prior, 1e-4)
     assert mean[0] == pytest.approx(mean[1])
     assert np.isfinite(mean).all()

@@ -1,15 +1,10 @@
 """Compare the optimised posterior computations with direct implementations of their formulas."""
 
 import numpy as np
-import pytest
-from scipy import optimize, special
 
-from interference.functions.pairs import mixture, posterior
-from interference.functions.pairs.mixture import LOG_GRID, TYPICAL_SHARE
-from interference.functions.pairs.systematic_error import RELATIVE_ERROR, SYSTEMATIC_ERROR
+from interference.functions.pairs.mixture import LOG_GRID
 from interference.functions.types import EstimatorOptions
-
-MIN_EFFECT = 0.05
+from tests.interference.functions.pairs.test_posterior import make_prior, marginalize
 
 
 def random_pairs(count=24, seed=5):
@@ -50,35 +45,11 @@ def test_marginalize_matches_the_reference():
     estimate, error, probability = random_pairs()
     mixing = np.random.default_rng(6).normal(size=(len(error), len(error)))
     precision = np.diag(error**-2.0) + 20 * mixing @ mixing.T
-    prior = mixture.default_mixture(MIN_EFFECT).prior_masses(probability)
+    prior = make_prior(probability)
     arguments = (estimate, precision, prior, EstimatorOptions().common_sd)
-    mean, sd = posterior.marginalize(*arguments)
+    mean, sd = marginalize(*arguments)
     # `marginalize` evaluates its exponentials in single precision.
     np.testing.assert_allclose((mean, sd), reference_marginalize(*arguments, tolerance=0.01), rtol=1e-7, atol=1e-9)
     converged_mean, converged_sd = reference_marginalize(*arguments, tolerance=0.0)
     assert np.max(np.abs(mean - converged_mean) / converged_sd) < 0.02
     np.testing.assert_allclose(sd, converged_sd, rtol=0.02)
-
-
-def test_em_finds_the_share_with_the_highest_penalised_likelihood():
-    estimate, error, _ = random_pairs(60)
-    fitted = mixture.fit_mixture(estimate, error, MIN_EFFECT, error_scale=1.0)
-
-    def cost(shift):
-        prior = np.full(60, special.expit(special.logit(TYPICAL_SHARE) + shift))
-        return shift**2 / 2 - mixture.log_marginal_likelihood(fitted, estimate, error, prior)
-
-    best_shift = optimize.minimize_scalar(cost).x
-    assert fitted.share == pytest.approx(special.expit(special.logit(TYPICAL_SHARE) + best_shift), abs=1e-5)
-
-
-@pytest.mark.parametrize("scale", [0.8, 1.6])
-def test_marginal_likelihood_is_the_sum_over_the_grid(scale):
-    estimate, error, probability = random_pairs()
-    variance = (error * scale) ** 2 + SYSTEMATIC_ERROR**2 + (RELATIVE_ERROR * estimate.clip(0)) ** 2
-    prior = mixture.default_mixture(MIN_EFFECT)
-    mass = probability[:, None] * prior.interfering + (1 - probability[:, None]) * prior.null
-    density = np.exp(-0.5 * (estimate[:, None] - LOG_GRID) ** 2 / variance[:, None])
-    expected = np.sum(np.log((mass * density).sum(axis=1) / np.sqrt(variance)))
-    actual = mixture.log_marginal_likelihood(prior, estimate, error * scale, probability)
-    assert actual == pytest.approx(expected, rel=1e-9)

@@ -5,12 +5,17 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from benchmarks.simulation.pair_matrices import estimate_pairs
-from interference.functions.pairs.mixture import default_mixture
-from interference.functions.pairs.posterior import marginalize
 from interference.functions.regression.victim_fit import fit_victim
-from tests.support.exact_histories import NODES, SPAN_S, build_designs, sequential_activations, slowed_durations
-from tests.support.victim_designs import make_design
+from testbed.simulation.pair_matrices import estimate_pairs
+from tests.interference.functions.pairs.test_posterior import make_prior, marginalize
+from tests.support.functions.exact_histories import (
+    NODES,
+    SPAN_S,
+    build_designs,
+    sequential_activations,
+    slowed_durations,
+)
+from tests.support.functions.victim_designs import make_design
 
 pytestmark = pytest.mark.slow
 
@@ -197,7 +202,7 @@ def test_many_timers_that_start_together_do_not_distort_the_errors():
         is_near = np.repeat(rng.random((48, 90)) < 1 / 3, 6, axis=0)  # Pods move every half hour.
         exposure = is_due * is_near * rng.uniform(0.2, 1.0, (288, 90))
         fit = fit_victim(make_design(rng.lognormal(0, 0.6, 288), exposure))
-        prior = default_mixture(0.05).prior_masses(np.full(len(fit.columns), 0.05))
+        prior = make_prior(np.full(len(fit.columns), 0.05))
         estimate, error = marginalize(fit.log_slowdown, fit.precision, prior, 0.015)
         z_scores += list(estimate / error)
     assert np.std(z_scores) == pytest.approx(1, abs=0.15)

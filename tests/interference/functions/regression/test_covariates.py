@@ -17,7 +17,7 @@ from interference.functions.regression.covariates import (
     covariate_effects,
 )
 from interference.functions.types import ClusterConcurrency
-from tests.support.victim_designs import make_design, random_exposures
+from tests.support.functions.victim_designs import make_design, random_exposures
 
 
 def build(design):

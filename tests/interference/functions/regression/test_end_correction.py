@@ -4,7 +4,13 @@ import numpy as np
 import pytest
 
 from interference.functions.regression.victim_fit import fit_victim
-from tests.support.exact_histories import NODES, SPAN_S, build_designs, sequential_activations, slowed_durations
+from tests.support.functions.exact_histories import (
+    NODES,
+    SPAN_S,
+    build_designs,
+    sequential_activations,
+    slowed_durations,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -25,6 +31,7 @@ def fit_history(seed, spread, median, aggressor_s, slowdown, count=1_500):
     return fit_victim(build_designs(series)[0])
 
 
+@pytest.mark.extended_cases
 @pytest.mark.parametrize(
     ("spread", "median", "aggressor_s", "slowdown"),
     [(0.8, 5, 1, 0.0), (0.8, 5, 1, 1.5), (0.8, 1, 5, 1.5), (0.8, 5, 5, 0.5), (1.3, 2, 1, 0.5)],
@@ -42,6 +49,7 @@ def test_slowdowns_are_unbiased(spread, median, aggressor_s, slowdown):
     assert mean == pytest.approx(slowdown, abs=3 * error + 0.05 * slowdown)
 
 
+@pytest.mark.extended
 def test_standard_errors_match_the_spread_over_histories():
     """With 24 histories, the observed standard deviation is accurate to about 15 %."""
     fits = [fit_history(seed, 0.8, 5, 1, 0.5, count=300) for seed in range(100, 124)]

@@ -10,7 +10,7 @@ from interference.functions.regression.irls import RandomEffect, RegressionProbl
 from interference.functions.regression.normal_equations import CovariateMatrix
 from interference.functions.regression.slowdown_model import MIN_SLOWDOWN, Exposures
 from interference.functions.types import EstimatorOptions
-from tests.support.victim_designs import random_exposures, slowdown_factor
+from tests.support.functions.victim_designs import random_exposures, slowdown_factor
 
 P = 8
 

@@ -3,7 +3,7 @@
 import numpy as np
 
 from interference.functions.regression.slowdown_model import select_aggressors, select_exposures
-from tests.support.victim_designs import make_design
+from tests.support.functions.victim_designs import make_design
 
 
 def test_aggressors_with_the_most_overlaps_get_columns():

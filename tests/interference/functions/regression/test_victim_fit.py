@@ -7,13 +7,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from interference.functions.features import concurrency
 from interference.functions.regression.slowdown_model import count_overlaps
 from interference.functions.regression.victim_fit import fit_victim
 from interference.functions.types import EstimatorOptions
-from tests.support.concurrency import add_cluster_concurrency
+from tests.support.functions.concurrency import add_cluster_concurrency, build_integrals
+from tests.support.functions.victim_designs import make_design, random_exposures, slowdown_factor
 from tests.support.strict_warnings import warnings_as_errors
-from tests.support.victim_designs import make_design, random_exposures, slowdown_factor
 
 
 def test_noise_free_durations_recover_slowdowns_and_baselines():
@@ -106,7 +105,7 @@ def test_shared_backend_shows_in_the_placebo():
     anywhere = busy[period] & (start % 30 < 29)
     exposure = (anywhere & (busy_node[period] == node)).astype(float)[:, None]
     execution = 0.5 * np.where(anywhere, 1.4, 1.0) * np.exp(rng.normal(0, 0.15, n))
-    cluster = concurrency.build_integrals(
+    cluster = build_integrals(
         np.concatenate([np.zeros(busy.sum(), int), np.ones(n, int)]),
         np.concatenate([np.flatnonzero(busy) * 30.0, start]),
         np.concatenate([np.flatnonzero(busy) * 30.0 + 30, start + execution]),
@@ -156,13 +155,20 @@ def test_insufficient_data_gives_a_reason_and_no_estimates(case, design, reason)
     assert np.isnan(fit.se).all()
 
 
-def test_co_runners_that_each_met_the_victim_once_are_estimated_together():
+def test_co_runners_that_each_met_the_victim_once_get_an_estimate_each():
     exposure = np.zeros((200, 500))
     exposure[np.random.default_rng(0).permutation(200)[:100], np.arange(1, 101)] = 1.0
     fit = fit_victim(make_design(NOISE * (1 + 0.5 * exposure.sum(axis=1)), exposure))
-    slowdown, error = fit.others
     assert len(fit.columns) == 0
-    assert abs(slowdown - 0.5) < 3 * error < 0.25
+    assert fit.rare.aggressors.tolist() == list(range(1, 101))
+    assert np.expm1(fit.rare.estimate.mean()) == pytest.approx(0.5, abs=0.1)
+
+
+def test_a_victim_with_six_runs_is_compared_with_its_runs_alone():
+    exposure = np.array([[0, 0, 0], [0, 1, 0], [0, 0, 1]] * 2, float)
+    fit = fit_victim(make_design(np.array([1.0, 1.0, 1.2] * 2), exposure))
+    assert fit.reason == "too few activations" and np.isnan(fit.slowdown).all()
+    assert np.expm1(fit.log_slowdown) == pytest.approx([0.0, 0.2], abs=0.02)
 
 
 @pytest.mark.parametrize(
@@ -212,3 +218,10 @@ def test_rows_beyond_the_limit_are_subsampled():
     assert fit.se[0] > 1.5 * fit_victim(design).se[0]  # The expected ratio is sqrt(5).
     assert fit.effective_overlaps[0] == pytest.approx(exposure[:, 0].sum())
     assert fit.slowdown[0] == pytest.approx(0.4, abs=4 * fit.se[0])
+
+
+def test_a_victim_whose_many_neighbours_are_all_rare():
+    exposure = np.eye(60, 40, 1)
+    design = make_design(np.exp(np.random.default_rng(0).normal(0, 0.1, 60)), exposure, end_counts=np.ones(39))
+    fit = fit_victim(design)
+    assert (fit.reason, len(fit.columns), len(fit.rare.aggressors)) == ("", 0, 39)

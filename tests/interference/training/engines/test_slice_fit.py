@@ -14,7 +14,7 @@ from interference.training.engines.output_tables import build_concurrency_table,
 from interference.training.engines.slice_fit import fit_slice, prepare_data
 from interference.training.engines.slice_pooling import Declarations, build_model
 from jobs.config import LearnSettings
-from tests.support.history import BEGIN_US, simulate_history
+from tests.support.functions.history import BEGIN_US, simulate_history
 
 OPTIONS = TrainingOptions()
 

@@ -102,7 +102,7 @@ def test_only_a_victim_with_controls_can_be_quiet(pods, may_be_quiet, is_quiet):
     assert fit_window_victim(design, may_be_quiet=may_be_quiet).is_quiet == is_quiet
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_intervals_cover_the_true_slowdown_despite_drift():
     rng = np.random.default_rng(7)
     covered = []

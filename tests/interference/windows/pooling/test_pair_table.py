@@ -6,7 +6,7 @@ import pytest
 
 from interference.windows.pooling.pair_table import judge_pairs
 from interference.windows.types import WindowOptions
-from tests.support.sample_incidents import HOG, WEB, build_kill
+from tests.support.services.sample_incidents import HOG, WEB, build_kill
 from tests.support.window_model import evidence_row, waiting_row
 
 

@@ -22,7 +22,7 @@ from rules.regions.events import (
     ResetDone,
 )
 from rules.regions.model import Region
-from tests.support.regions import BecameHealthy, RegionDriver, operator_driven_region, periodic_region
+from tests.support.requirements.regions import BecameHealthy, RegionDriver, operator_driven_region, periodic_region
 
 DRAIN = Notification("triggerDrain", "seqId=1")
 

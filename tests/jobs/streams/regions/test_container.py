@@ -9,13 +9,13 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from colocation_advisor.cli.regions import run_operator
+from colocation_advisor.cli.commands.regions import run_operator
 from jobs.streams.regions import kubernetes_resources, operator_deployer
 from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
-from tests.support.kube_api import serving
-from tests.support.region_jobs import JobFixture, free_ports, wait_for
-from tests.support.region_operators import OperatorClient
+from testbed.fakes.kube_api import serving
+from testbed.fakes.region_jobs import JobFixture, free_ports, wait_for
+from testbed.fakes.region_operators import OperatorClient
 
 
 def test_container_ports_match_command_defaults() -> None:
@@ -70,7 +70,8 @@ def test_container_command_starts_and_stops_on_sigterm(tmp_path: Path) -> None:
                 every=0.1,
             )
             assert process.poll() is None, (tmp_path / "log").read_text()
-            assert operator.request("GET", "region/0/state") == (200, "PROCESSING")
+            # The operator saves a state before it serves it.
+            wait_for(lambda: operator.request("GET", "region/0/state") == (200, "PROCESSING"), 60, "the new state")
             assert operator.metrics()["state", "ConsistentRegion_0"] == 1
             lease = job.send("GET", f"{api_paths.LEASES.path('streams')}/{kubernetes_resources.operator_name('j')}")
             assert lease["spec"]["holderIdentity"] == "the-pod"

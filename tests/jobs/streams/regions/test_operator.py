@@ -12,10 +12,10 @@ from jobs.streams.regions import kubernetes_resources
 from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from rules.regions.events import Notification
-from tests.support.fake_pes import Behaviour, Faults
-from tests.support.kube_api import KubeApi, serving
-from tests.support.region_jobs import JobFixture, StatusRecorder, free_ports, free_udp_port, wait_for
-from tests.support.region_operators import ForkedOperator, ThreadOperator, simulated_pes
+from testbed.fakes.fake_pes import Behaviour, Faults
+from testbed.fakes.kube_api import KubeApi, serving
+from testbed.fakes.region_jobs import JobFixture, StatusRecorder, free_ports, free_udp_port, wait_for
+from testbed.fakes.region_operators import ForkedOperator, ThreadOperator, simulated_pes
 
 QUICK = {"period": 0.05, "drainTimeout": 10, "resetTimeout": 10, "trigger": "periodic"}
 

@@ -13,8 +13,8 @@ from jobs.streams.regions.operator_deployer import OperatorManager
 from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import BadInput
-from tests.support.kube_api import KubeApi, serving
-from tests.support.region_jobs import JobFixture, wait_for
+from testbed.fakes.kube_api import KubeApi, serving
+from testbed.fakes.region_jobs import JobFixture, wait_for
 
 DEPLOYMENTS, SERVICES = (
     api_paths.DEPLOYMENTS.path("default"),

@@ -7,7 +7,7 @@ import pytest
 
 from jobs.streams.regions.pe_notifier import AddressResolver, NotificationStore, Notifier
 from rules.regions.events import Notification
-from tests.support.region_jobs import wait_for
+from testbed.fakes.region_jobs import wait_for
 
 
 @pytest.mark.parametrize(("family", "host"), [(socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")])

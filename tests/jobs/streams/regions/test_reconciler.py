@@ -13,7 +13,7 @@ from pipeline.errors import BadInput, PermanentError, TemporaryError
 from rules.regions.events import CheckpointDone, Event, OperatorReset, ResetDone
 from rules.regions.health import Health
 from rules.regions.model import Region, RegionSpec, RegionStatus, State, Trigger
-from tests.support.regions import START_MS, ids, operator_driven_region, periodic_region, with_status
+from tests.support.requirements.regions import START_MS, ids, operator_driven_region, periodic_region, with_status
 
 
 class FakeApi:

@@ -9,19 +9,19 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from colocation_advisor.server.metrics.exposition import MetricsExporter
-from featurestore.store import regions as stored
-from featurestore.store.database import Store
-from featurestore.store.queries import read_source_health
+from featurestore.store.engine.database import Store
+from featurestore.store.tables import regions as stored
+from featurestore.store.tables.queries import read_source_health
 from jobs.config import ClusterSettings, KubernetesSettings, Settings, StoreSettings
 from jobs.runtime import request_counters
 from jobs.runtime.status_files import REGIONS_FILE, read_latest_regions
 from jobs.streams.regions.status_poller import RegionPoller
 from pipeline.clients import api_paths
+from testbed.fakes.kube_api import KubeApi, serving
+from testbed.fakes.region_jobs import wait_for
+from testbed.fakes.snapshots import snapshot, table
 from tests.pipeline.collectors.test_regions_collector import STATUS, resource
-from tests.support.kube_api import KubeApi, serving
-from tests.support.region_jobs import wait_for
 from tests.support.service import AT, FakeBackend, serve_app
-from tests.support.snapshots import snapshot, table
 
 ROW = {
     "cluster": "c1", "namespace": "streams", "stream_job": "j", "region": 3, "trigger": "periodic",

@@ -1,0 +1,1 @@
+"""The commands. `main` loads only the module of the command that runs."""

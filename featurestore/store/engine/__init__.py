@@ -1,0 +1,1 @@
+"""Open the database files, migrate them, and recover them after a crash."""

@@ -1,0 +1,1 @@
+"""Read what the training, the findings and the pages need from several tables."""

@@ -1,0 +1,1 @@
+"""Write what was collected or imported. `ingest` is the entry point."""

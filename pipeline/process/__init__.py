@@ -1,0 +1,1 @@
+"""Settings of the running process: its CPUs, its memory and its imports."""

@@ -1,0 +1,1 @@
+"""The fixes that change where pods run."""

@@ -1,0 +1,1 @@
+"""The fixes that change a pod's requests or limits."""

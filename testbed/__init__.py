@@ -1,0 +1,1 @@
+"""The simulators, fakes and real programs that the tests and the benchmarks share."""

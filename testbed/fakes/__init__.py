@@ -1,0 +1,1 @@
+"""Fake servers, and the objects that they serve."""

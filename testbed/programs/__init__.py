@@ -1,0 +1,1 @@
+"""Find, start and stop real programs, such as Prometheus and a Kubernetes control plane."""

@@ -1,0 +1,1 @@
+"""Nodes and clusters whose usage and harm are written down step by step."""

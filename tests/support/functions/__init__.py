@@ -1,0 +1,1 @@
+"""Activations, spans and stores for the tests of functions."""

@@ -1,0 +1,1 @@
+"""Serve the web UI and the dashboards, and read them."""

@@ -1,0 +1,1 @@
+"""Small histories of services, and hand-written findings."""
