@@ -42,7 +42,7 @@ from tests.support.services.figures import FigureCollector, list_disagreements
 from tools.docgen import metrics
 from tools.draw_dashboards.canvas import View
 
-pytestmark = [needs_chromium, needs_prometheus, pytest.mark.slow]
+pytestmark = [needs_chromium, needs_prometheus, pytest.mark.extended]
 
 CLUSTERS = ["after-fix", "before-fix", "calls", "functions", "services"]
 
@@ -183,7 +183,6 @@ def figures(demo: Demo, request: pytest.FixtureRequest) -> FigureCollector:
     return collector
 
 
-@pytest.mark.extended_cases
 def test_all_outputs_give_a_problem_the_same_figures(figures: FigureCollector) -> None:
     assert len({each.output for each in figures.readings if each.subject.startswith("slowed latency")}) > 10
     lines = figures.faults + list_disagreements(figures.readings)
@@ -222,7 +221,6 @@ def test_a_node_counts_the_victims_that_the_map_marks(demo: Demo, node: str) -> 
     assert f"<dt>Victims</dt><dd>{marked}</dd>" in read(f"node?name={node}")
 
 
-@pytest.mark.extended_cases
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_no_link_leads_to_an_error_or_an_empty_page(demo: Demo, cluster: str) -> None:
     """Follow every link, except those that reorder a table, and all but the first few to a pair or a problem."""
@@ -633,7 +631,6 @@ def test_outcomes_fill_the_other_panels(scraped: PanelChecker) -> None:
     assert find_empty(scraped, ALWAYS_EMPTY) == ALWAYS_EMPTY
 
 
-@pytest.mark.extended_cases
 @pytest.mark.external("npm")
 @pytest.mark.parametrize("name", DASHBOARDS)
 def test_grafana_draws_every_panel_and_its_links_lead_to_pages(

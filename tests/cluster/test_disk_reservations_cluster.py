@@ -14,7 +14,7 @@ from tests.support.real_cluster.disk_cluster import CAPACITIES, CLAIMS, GROUP, R
 from tests.support.requirements.disks import API
 
 __all__ = ["disks"]
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.extended]
 RESERVING = pytest.mark.parametrize(
     "disks", [{"settings": "reserve = true\ndedicated_namespaces = ['default']"}], indirect=True
 )

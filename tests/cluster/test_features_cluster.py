@@ -39,7 +39,7 @@ from tests.support.real_cluster.installed import NAME, WEBHOOK, Installation
 from tests.support.requirements.disks import ANNOTATIONS, capacity, claim, storage_classes
 from tests.support.requirements.intents import label, meta
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.extended]
 FEATURES = ("disks", "disk-reservations", "streams", "host-pools")
 POOLS = "/apis/streams.ibm.com/v1alpha1/namespaces/default/hostpools"
 CLASSES = "/apis/storage.k8s.io/v1/storageclasses"

@@ -13,7 +13,7 @@ from testbed.programs.renderers import DEPLOY, KUSTOMIZATIONS, find_program, ren
 from testbed.programs.waiting import wait_until
 from tests.support.real_cluster.installed import PATHS
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.extended]
 SYSTEM = "colocation-system"
 EVERYTHING = (
     *("schedule=cron", "features.disks=true", "features.diskReservations=true"),

@@ -18,7 +18,7 @@ from testbed.programs.cluster import PODS, Cluster
 from testbed.programs.waiting import wait_until
 from tests.support.scheduler_oracle import REQUIRED
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.extended]
 
 HOST = "kubernetes.io/hostname"
 ZONE = "topology.kubernetes.io/zone"

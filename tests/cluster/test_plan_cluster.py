@@ -44,7 +44,7 @@ from tests.support.real_cluster.plan_scenarios import (
 from tests.support.real_cluster.plan_stage import Stage
 from tests.support.services.assessments import complete_findings
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.extended]
 
 ALL = tuple(range(6))
 #: A victim on every node, which a separation has to squeeze together.

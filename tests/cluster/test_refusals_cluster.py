@@ -13,7 +13,7 @@ from testbed.programs.waiting import wait_until
 from tests.support.real_cluster.webhook_cluster import WEBHOOKS, WebhookCluster, serving
 from tests.support.services.sample_snapshot import LABELS
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.extended]
 
 ADMISSION = "/apis/admissionregistration.k8s.io/v1"
 QUOTAS = "/api/v1/namespaces/default/resourcequotas"

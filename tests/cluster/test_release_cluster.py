@@ -22,7 +22,7 @@ from testbed.programs.control_plane import PROGRAMS, start_control_plane
 from testbed.programs.waiting import wait_until
 from tests.support.scheduler_oracle import REQUIRED
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.extended]
 
 Json = dict[str, Any]
 HOST = "kubernetes.io/hostname"

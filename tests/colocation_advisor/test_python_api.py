@@ -74,7 +74,7 @@ def test_estimator_can_be_cloned_configured_and_pickled() -> None:
     assert np.isnan(strict.fit(WINDOWS).predict(pairs)).all()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_callee_is_not_blamed() -> None:
     result = analyze(WINDOWS, calls=[(CART, REPORT)])
     assert list(result.verdicts["reason"]) == ["no_effect", "calls"]

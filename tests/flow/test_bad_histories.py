@@ -91,7 +91,7 @@ def write_csv(tmp_path, rows):
     return str(file)
 
 
-@pytest.mark.extended_cases
+@pytest.mark.extended
 @pytest.mark.parametrize("name", HISTORIES)
 def test_no_unsupported_estimate_is_reported(colocate, tmp_path, name):
     rows, without_estimate = HISTORIES[name]

@@ -145,6 +145,7 @@ def test_a_newcomer_within_its_request_is_not_accused(stage: Stage) -> None:
     assert [change["target"] for change in scan["plan"][0]["changes"]] == ["data/deployment/hoarder"]
 
 
+@pytest.mark.extended
 def test_a_frozen_node_evicts_nobody(stage: Stage) -> None:
     stage.add("data/deployment/loader", np.interp(STEPS, [EVENT - 10, EVENT - 1], [1, 24.3]), request=2)
     for pod in stage.n1.pods:

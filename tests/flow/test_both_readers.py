@@ -64,6 +64,7 @@ def test_collections_follow_an_incident_until_a_resize_ends_it(url: str, tmp_pat
     assert store.read(lambda con: con.execute(query).fetchall()) == [(at_hour(4.5),)]
 
 
+@pytest.mark.extended
 def test_an_oversized_period_is_read_in_parts(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     instant = PrometheusClient.instant
 

@@ -79,6 +79,7 @@ def read_as_team(snapshot: Snapshot, namespace: str) -> dict:
     return findings | {"loss": selection.snapshot["hourly_loss"].drop_columns("minutes").to_pylist()}
 
 
+@pytest.mark.extended
 def test_the_callers_are_victims_of_the_problem_at_the_origin(tmp_path: Path) -> None:
     database = "shop/deployment/db"
     with connect(tmp_path, build_shop(database)) as product:
@@ -109,6 +110,7 @@ def test_the_callers_are_victims_of_the_problem_at_the_origin(tmp_path: Path) ->
     assert not {each["origin_id"] for each in listed["other_causes"]} & set(json.dumps(team, default=str).split('"'))
 
 
+@pytest.mark.extended
 def test_an_incident_beside_one_of_two_replicas_is_found_from_the_latency_of_their_callers(tmp_path: Path) -> None:
     """The replicas have neither latency nor pressure, like a program behind an ingress on nodes with cgroup v1."""
     database = "shop/deployment/db"
@@ -178,7 +180,7 @@ def test_the_proof_of_a_fix_gives_the_latency_of_the_callers(tmp_path: Path) -> 
     assert "Of its callers," in text
 
 
-@pytest.mark.extended_cases
+@pytest.mark.extended
 @pytest.mark.parametrize(("database", "is_victim"), [("shop/deployment/db", True), ("data/deployment/db", False)])
 def test_without_pressure_only_a_confirmed_call_shows_harm_to_the_callee(
     tmp_path: Path, database: str, is_victim: bool

@@ -78,8 +78,7 @@ def test_next_collection_finds_late_records(cluster: FakeCluster) -> None:
     assert count_rows(cluster)["activations"] == 501
 
 
-@pytest.mark.extended_cases
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("fault", "reason"),
     [

@@ -179,7 +179,7 @@ def test_missing_required_metric_fails_and_optional_metric_warns(cluster: FakeCl
     assert findings["kubernetes", "list nodes"].verdict == "ok", "other sources are not affected"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_node_exporter_fails_only_after_it_was_seen(cluster: FakeCluster) -> None:
     empty = Reply('{"status":"success","data":{"resultType":"matrix","result":[]}}')
     cluster.prometheus_faults.append(empty)

@@ -88,6 +88,7 @@ def checkout(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return home
 
 
+@pytest.mark.extended_cases
 @pytest.mark.slow
 @pytest.mark.parametrize("name", EXPECTED)
 def test_example_shows_its_result_and_leaves_nothing_behind(

@@ -61,6 +61,7 @@ def read_states(report: Document) -> dict[Key, str]:
     return {key: finding["state"] for key, finding in index_findings(report).items()}
 
 
+@pytest.mark.extended
 def test_one_kill_is_a_finding_with_an_action_at_once(tmp_path: Path) -> None:
     cluster = SketchedCluster(4)
     cluster.kill(HOG, WEB, 210 * MINUTE)
@@ -77,6 +78,7 @@ def test_one_kill_is_a_finding_with_an_action_at_once(tmp_path: Path) -> None:
         assert list_actions(report, MEMORY)
 
 
+@pytest.mark.extended
 def test_one_kill_keeps_the_remedy_for_the_cpu(tmp_path: Path) -> None:
     cluster = plant_slowdown(8)
     cluster.kill(HOG, WEB, 2 * HOUR)
@@ -245,6 +247,7 @@ def test_each_lost_second_counts_once(tmp_path: Path, resource: str) -> None:
     assert row["lost_s"] == pytest.approx(3 * 4320, rel=LOSS_TOLERANCE)
 
 
+@pytest.mark.extended
 def test_the_breakdown_of_a_workload_agrees_with_its_incident(tmp_path: Path) -> None:
     with connect(tmp_path, plant_three_victims("memory").export()) as product:
         report = product.scan(11 * HOUR - 6 * MINUTE, 12 * HOUR, "--workload", "shop/web").parse()
@@ -351,6 +354,7 @@ def test_a_refilled_gap_is_searched_and_later_incidents_remain(tmp_path: Path) -
     assert [finding["harm"]["kills"] for finding in product.read_findings()["findings"]] == [2]
 
 
+@pytest.mark.extended
 def test_an_error_in_the_plan_does_not_reopen_a_fixed_kill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = SketchedCluster(5)
     cluster.kill(HOG, WEB, 90 * MINUTE)

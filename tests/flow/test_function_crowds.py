@@ -57,6 +57,7 @@ def test_many_small_culprits_are_one_problem_with_the_whole_loss(tmp_path, n_cul
     assert report["plan"][problem["action"]]["kind"] == "enable_webhook"
 
 
+@pytest.mark.extended
 def test_a_pair_that_never_met_has_about_the_product_of_its_factors(tmp_path):
     rows, _ = crowded_runs(8, np.random.default_rng(0))
     rows = [
@@ -114,6 +115,7 @@ def test_time_lost_on_full_nodes_is_listed_with_their_capacity(tmp_path, rate, b
     assert report["plan"][problem["action"]]["kind"] == "add_nodes"
 
 
+@pytest.mark.extended
 def test_the_noise_of_a_burst_on_a_slow_node_is_no_neighbours_fault(tmp_path):
     """Every pair meets in one burst on one node. Nodes differ in speed, and the runs of a burst share some noise."""
     rng = np.random.default_rng(0)
@@ -161,6 +163,7 @@ def test_odd_input_accuses_nobody_and_has_its_true_reason(tmp_path, rows, column
     assert advisor.workloads.loc["w/a", ["interference_class", "class_reason"]].tolist() == ["unknown", reason]
 
 
+@pytest.mark.extended
 def test_a_slower_version_and_twins_accuse_nobody(tmp_path):
     """Version 2 takes twice as long. Two neighbours that always run together appear at the same time."""
     victim = repeat("w/a", 1) + repeat("w/a", 2, delay_s=1500)

@@ -9,7 +9,7 @@ from testbed.programs.prometheus import needs_prometheus
 from testbed.sketches.generator import draw_history
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_no_rule_is_broken(tmp_path: Path) -> None:
     history = draw_history(7)
     assert [story.mechanism for story in history.stories] == ["kills", "slowdown"]

@@ -95,6 +95,7 @@ def test_a_culprit_fails_the_scan_unless_the_baseline_has_it(
         assert [first, main([*command, after_kill(300).isoformat(), "--baseline", str(baseline)])] == codes
 
 
+@pytest.mark.extended
 def test_collection_publishes_a_kill_without_training_and_counts_it_once(url: str, tmp_path: Path) -> None:
     config = tmp_path / "colocate.toml"
     config.write_text(f'[store]\npath = "{tmp_path}/s.duckdb"\n[[clusters]]\nname = "c"\nprometheus.url = "{url}"\n')
@@ -115,6 +116,7 @@ def test_collection_publishes_a_kill_without_training_and_counts_it_once(url: st
     assert json.loads(rows) == [{"node": "n1", "culprits": [LEAK], "worst_harm": "oom_kill"}]
 
 
+@pytest.mark.extended
 def test_a_terminal_shows_the_incidents_before_the_fits_and_an_interruption_keeps_the_cache(
     url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

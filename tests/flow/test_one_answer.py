@@ -118,6 +118,7 @@ def test_scan_findings_http_and_python_agree(cluster: ScanSettings, tmp_path: Pa
     assert action["changes"] in [each["changes"] for each in explanation["plan"]]
 
 
+@pytest.mark.extended
 def test_scan_and_service_agree_on_why_a_service_was_slow(tmp_path: Path) -> None:
     sketch = SketchedCluster(6)
     for hour in range(1, 6):

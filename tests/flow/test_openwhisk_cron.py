@@ -53,6 +53,7 @@ def test_stale_lists_lose_no_record(lag, tmp_path):
     assert rows == 240
 
 
+@pytest.mark.extended
 def test_long_activations_are_collected_after_their_end(tmp_path):
     start = datetime(2026, 1, 5, tzinfo=UTC)
     api = ActivationsApi([], {"guest": "a:b"})

@@ -64,6 +64,7 @@ def list_risks(capsys, memory, name="new"):
     return [(risk["kind"], risk["workload"]) for risk in outlook["risks"]]
 
 
+@pytest.mark.extended
 def test_peak_of_a_cron_job_counts_between_its_runs(capsys):
     report = {"workload": "batch/cronjob/report", "memory_bytes": 24 * GIB, "runs": FIRST_TEN_MINUTES}
     learn(web("n1"), report | {"pod": [f"report-{hour}" for hour in MINUTE // 60]})

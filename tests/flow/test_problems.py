@@ -50,6 +50,7 @@ def test_one_hog_without_pressure_metrics_is_one_problem(
     assert [each["aggressor"] for each in product.read_findings()["alerts"]] == [HOG] * len(problems)
 
 
+@pytest.mark.extended
 def test_a_neighbour_that_is_only_suspected_raises_no_alert(tmp_path: Path) -> None:
     """The hog is often busy without harm. During its last burst, one replica waits for four minutes."""
     rng = np.random.default_rng(0)

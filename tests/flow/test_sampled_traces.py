@@ -112,6 +112,7 @@ def test_unmarked_traces_clear_nobody_until_they_are_declared_complete(tmp_path)
     assert cluster.query(verdicts) == [("cleared",), ("found",)]
 
 
+@pytest.mark.extended
 def test_distorted_function_is_neither_victim_nor_culprit(tmp_path):
     def describe(function, node):
         return describe_function(function, node) | ({"tailsampling.policy": "slow"} if function == CULPRIT else {})

@@ -99,6 +99,7 @@ def test_accepting_the_delay_from_one_culprit_does_not_silence_another(tmp_path:
         assert ("shop", TRAINER) in list_firing(advance(product, 240, accept(WEB, f"{name}=2999-01-01")), 240)
 
 
+@pytest.mark.extended
 def test_the_unconfirmed_calls_of_another_tenant_do_not_undo_a_proof(tmp_path: Path) -> None:
     before, after = minutes(120, 135), minutes(220, 235)
     cluster = SketchedCluster(4, [WEB, TENANT])

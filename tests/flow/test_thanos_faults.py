@@ -73,6 +73,7 @@ def test_scan_reads_a_cached_hole_again(server, outage, tmp_path):
     assert count_latency_windows(server, "complete", tmp_path) >= 118
 
 
+@pytest.mark.extended
 def test_scan_finds_the_hole_on_a_server_that_needs_exact_names(server, tmp_path):
     _, states = server
     states.append("needs_exact_names")
@@ -89,7 +90,7 @@ def test_different_pods_on_one_node_reveal_two_clusters(server, tmp_path):
         count_latency_windows(server, "two_clusters", tmp_path / "two")
 
 
-@pytest.mark.extended_cases
+@pytest.mark.extended
 @pytest.mark.parametrize("outage", ["no_history", "no_latency"])
 def test_collection_repeats_its_backfill_when_older_data_appears(server, outage, tmp_path):
     url, states = server

@@ -112,7 +112,7 @@ def test_what_repeats_each_day_is_routine_unless_it_is_much_worse(tmp_path, seed
     assert list_causes(learn(tmp_path / "worse", runs)) == ["own_work"]
 
 
-@pytest.mark.extended_cases
+@pytest.mark.extended
 @pytest.mark.parametrize(("node_type", "causes"), [("small", []), ("large", ["unexplained"])])
 def test_runs_on_a_slower_type_of_node_are_routine(tmp_path, node_type, causes):
     """For an hour, the runs are on a second node, and take three times as long."""
@@ -129,6 +129,7 @@ def test_runs_on_a_slower_type_of_node_are_routine(tmp_path, node_type, causes):
     assert ask(cluster, 3, 4)[1]["itself"] == pytest.approx(0.4, rel=0.1)
 
 
+@pytest.mark.extended
 def test_parallel_calls_count_once_and_end_with_their_run(tmp_path):
     """A run of 100 ms makes two calls at once for 60 ms. For a while, the database takes 500 ms longer.
 
@@ -164,6 +165,7 @@ def test_parallel_calls_count_once_and_end_with_their_run(tmp_path):
     assert (answer["place"], list_causes(cluster)) == ("db.example", ["dependency"])
 
 
+@pytest.mark.extended
 def test_three_runs_without_a_wait_or_a_pod_say_what_was_not_measured(tmp_path):
     cluster = TracedCluster(tmp_path)
     at = round(1000 * START.timestamp())

@@ -116,7 +116,7 @@ def list_firing(findings: Findings, at: datetime = NOW) -> list[Alert]:
     return [alert for alert in findings.alerts if alert.is_firing(at)]
 
 
-@pytest.mark.extended_cases
+@pytest.mark.extended
 @pytest.mark.parametrize("harm", [kill, lambda victim: starve(victim, by_pod=True)], ids=["kill", "slowdown"])
 def test_an_old_victim_changes_no_title_and_no_alert(harm: Any, tmp_path: Path) -> None:
     answers = []
@@ -147,6 +147,7 @@ def test_two_system_services_are_both_named(installation: Installation) -> None:
     assert [name for name in services.values() if name not in titles] == []
 
 
+@pytest.mark.extended
 def test_a_shortage_of_another_resource_does_not_end_an_alert(installation: Installation) -> None:
     node = starve(WEB, steps=slice(80, 90))
     wiki = node.add(WIKI)
@@ -182,6 +183,7 @@ def test_frequent_bursts_are_not_blamed_for_crashes_elsewhere(installation: Inst
     assert (aggressors["docs"], aggressors["shop"]) == (HOG, "")
 
 
+@pytest.mark.extended
 def test_an_accepted_slowdown_does_not_silence_a_restart(
     installation: Installation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -203,6 +205,7 @@ def test_an_accepted_slowdown_does_not_silence_a_restart(
     assert [alert.severity for alert in list_firing(installation.assess())] == ["critical"]
 
 
+@pytest.mark.extended
 def test_an_assessment_with_an_earlier_clock_does_not_end_an_alert(installation: Installation) -> None:
     installation.add_hour(kill(WEB))
     installation.assess()

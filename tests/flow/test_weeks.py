@@ -116,6 +116,7 @@ def test_calm_days_change_only_the_state_of_a_steady_neighbour(days, state):
     assert (result.verdicts["verdict"].item(), result.to_dict()["findings"][0]["state"]) == ("found", state)
 
 
+@pytest.mark.extended
 def test_a_slow_hypervisor_and_a_log_shipper_are_neither_neighbours_nor_crowding():
     rng = np.random.default_rng(0)
     pods = []
@@ -132,6 +133,7 @@ def test_a_slow_hypervisor_and_a_log_shipper_are_neither_neighbours_nor_crowding
     assert set(result.hourly_loss["cause"]) == {"slow_node", "unexplained"}
 
 
+@pytest.mark.extended
 def test_the_report_names_a_victims_own_gap(weeks):
     windows = weeks.query("story == 'relapse' and hour < 24").copy()
     windows.loc[windows["hour"].between(6, 9, "left"), ["requests", "latency_sum_s"]] = np.nan
@@ -141,6 +143,7 @@ def test_the_report_names_a_victims_own_gap(weeks):
     assert "relapse/web (8 h)" in " ".join(repr(result).split())
 
 
+@pytest.mark.extended
 def test_one_hour_of_long_windows_is_called_too_short(weeks, tmp_path, capsys):
     weeks.query("story == 'relapse' and hour < 1").to_parquet(tmp_path / "windows.parquet", index=False)
     run_command(tmp_path, "import", "windows", str(tmp_path / "windows.parquet"), "--cluster", "c1")

@@ -101,6 +101,7 @@ def test_git_url_gives_the_same_wheel(wheel: Path, repository: Path, tmp_path: P
     assert list_files(build_wheel(f"git+{(tmp_path / 'clone.git').as_uri()}", tmp_path)) == list_files(wheel)
 
 
+@pytest.mark.extended
 def test_every_module_is_imported_next_to_the_users_own(project: Path) -> None:
     script = f"""if True:
         import importlib, pkgutil, colocation_advisor
@@ -160,7 +161,7 @@ def test_example(name: str, demo: Path, tmp_path: Path, monkeypatch: pytest.Monk
     examples.test_example_shows_its_result_and_leaves_nothing_behind(name, tmp_path, monkeypatch)
 
 
-@pytest.mark.extended_cases
+@pytest.mark.extended
 def test_server_runs_its_scheduled_jobs(project: Path, tmp_path: Path) -> None:
     port = ports.free_port()
 

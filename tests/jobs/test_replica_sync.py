@@ -211,8 +211,8 @@ def _kill(served: SupervisorProcess) -> None:
     wait_until(lambda: not any(is_alive(pid) for pid in family))
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
-@pytest.mark.slow
 def test_replicas_survive_swap_and_crash_and_deliver_each_decision_once(
     tmp_path: Path,
 ) -> None:

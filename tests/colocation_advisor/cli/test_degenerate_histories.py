@@ -202,8 +202,7 @@ def _read_csv(capsys: pytest.CaptureFixture[str], *command: str) -> list[dict[st
     return list(csv.DictReader(io.StringIO(_run(capsys, *command, "-o", "csv")[0])))
 
 
-@pytest.mark.extended_cases
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("name", CASES)
 def test_unsupported_estimates_are_unknown(name: str, home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     case, rows = CASES[name], CASES[name].rows()
@@ -254,7 +253,7 @@ def test_activations_in_year_1_are_outside_the_window(home: Path, capsys: pytest
     assert _read_csv(capsys, "interference") == []
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_ancient_activation_does_not_force_retraining(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     old = _history(functions=1, runs=1)[0] | {"start": -62_135_596_800_000, "end": -62_135_596_799_000}
     rows = [*_history(runs=2), old | {"activation_id": "old"}]

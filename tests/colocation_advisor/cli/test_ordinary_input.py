@@ -97,7 +97,7 @@ def test_ignores_variables_that_kubernetes_derives_from_services(service, monkey
         load_settings(None)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_functions_explains_blank_percentiles_and_nodes_gives_its_time(capsys):
     Path("wsk.txt").write_text(record(1))
     import_statuses(Path("wsk.txt"))

@@ -142,7 +142,7 @@ def test_without_prometheus_only_the_fit_is_known(connection, tmp_path, capsys):
     assert not list(tmp_path.glob("*.duckdb"))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_scan_of_a_recording_supplies_the_peaks_and_the_culprits():
     recording = load_fix_story().before
     result = scan_recording(recording)

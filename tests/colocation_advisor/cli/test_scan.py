@@ -150,6 +150,7 @@ def test_names_the_aggressor_and_clears_the_innocent_neighbour(scan: Scan, tmp_p
     assert [path for path in (tmp_path / "cache/colocate/scan").rglob("*") if path.stat().st_mode & 0o077] == []
 
 
+@pytest.mark.extended
 def test_explains_why_one_service_was_slow(scan: Scan) -> None:
     report = scan_json(scan, "complete", "--workload", "shop/web")
     breakdown = report["breakdown"]
@@ -254,6 +255,7 @@ def test_incomplete_cluster_gives_the_finding_and_says_what_is_missing(
     assert any(note in text for text in report["notes"])
 
 
+@pytest.mark.extended
 def test_without_latency_nothing_is_claimed(scan: Scan) -> None:
     result = scan("no-latency")
     assert result.code == 3

@@ -116,7 +116,7 @@ def test_explanation_lists_covariates_and_missing_data(config, capsys):
     assert any("within one day" in item for item in explanation["missing"])
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_node_type_without_own_estimate_uses_the_overall_one(history, tmp_path, capsys):
     file, _ = train(history, tmp_path, kind="m5.large")
     pair = ("interference", "guest/f0", "guest/f1")
@@ -233,7 +233,7 @@ def test_namespace_selects_its_workloads_and_a_misspelt_one_is_rejected(config, 
     assert "did you mean guest" in capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_findings_and_workloads_agree_on_what_was_checked(history, tmp_path, capsys):
     """A function that ran only three times has a profile, but no fit."""
     activations = history.activations

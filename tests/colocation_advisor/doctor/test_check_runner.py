@@ -64,7 +64,7 @@ def test_imported_history_needs_no_configured_cluster(tmp_path: Path, monkeypatc
     assert findings["", "store", "snapshot"][2] == "run colocate learn"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_store_is_empty_after_purging_only_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     settings = Settings()

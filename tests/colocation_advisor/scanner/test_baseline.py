@@ -27,6 +27,7 @@ def baseline(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
+@pytest.mark.extended
 def test_proves_a_fix_if_the_baseline_saw_only_incidents(baseline: Path) -> None:
     with serve_recording(load_fix_story().after) as options:
         after = run_scan(replace(options, baseline=baseline)).findings

@@ -236,6 +236,7 @@ def test_autoscaler_target_is_found_in_a_list(tmp_path: Path) -> None:
     }
 
 
+@pytest.mark.extended
 def test_hard_coded_autoscaler_target_gives_a_warning(tmp_path: Path) -> None:
     write_autoscaled_chart(tmp_path, [], json.dumps([utilization("cpu", 80)]))
     charts = load_charts([f"web={tmp_path}"], [])

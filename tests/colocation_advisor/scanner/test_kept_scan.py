@@ -63,6 +63,7 @@ def test_a_question_reads_only_a_range_inside_the_period(options: ScanSettings) 
         is_answered(options, workload="shop/wep")
 
 
+@pytest.mark.extended
 def test_a_scan_that_left_out_older_data_is_not_used(options: ScanSettings, tmp_path: Path) -> None:
     short = replace(options, since=END - 12 * MINUTE, cache_directory=tmp_path / "short")
     run_scan(short)
@@ -85,6 +86,7 @@ def test_a_scan_replaces_the_result(options: ScanSettings) -> None:
     assert is_answered(options, until=END - 5 * MINUTE)
 
 
+@pytest.mark.extended
 def test_a_scan_of_one_namespace_is_not_kept(options: ScanSettings) -> None:
     run_scan(replace(options, namespaces=("batch",)))
     assert not is_answered(options)

@@ -270,6 +270,7 @@ def test_usage_from_kubeletstats(scan: Scan) -> None:
         scan("otel|otel-b")
 
 
+@pytest.mark.extended
 def test_a_lasting_warning_can_be_accepted(prometheus: str, scan: Scan) -> None:
     def reply(request: ReceivedRequest) -> Reply:
         response = _forward(prometheus, request.path, dict(request.query))
@@ -284,6 +285,7 @@ def test_a_lasting_warning_can_be_accepted(prometheus: str, scan: Scan) -> None:
     assert "No StoreAPIs" in " ".join(findings.notes)
 
 
+@pytest.mark.extended
 def test_basic_authentication(prometheus: str, scan: Scan, tmp_path: Path) -> None:
     def reply(request: ReceivedRequest) -> Reply:
         login = f"Basic {base64.b64encode(b'123456:stand-in-password').decode()}"
@@ -303,6 +305,7 @@ def test_basic_authentication(prometheus: str, scan: Scan, tmp_path: Path) -> No
     assert not any(b"stand-in" in path.read_bytes() for path in (tmp_path / "cache").glob("*/*"))
 
 
+@pytest.mark.extended
 def test_signed_requests(prometheus: str, scan: Scan, monkeypatch: pytest.MonkeyPatch) -> None:
     workspace = "/workspaces/ws-00000000-0000-0000-0000-000000000000"
     for name, value in {"ACCESS_KEY_ID": "STANDIN", "SECRET_ACCESS_KEY": "stand-in", "REGION": "eu-west-1"}.items():
@@ -334,6 +337,7 @@ def test_client_without_fcntl(options: dict[str, Any], tmp_path: Path) -> None:
     assert [finding["aggressor"] for finding in json.loads(done.stdout)["findings"]] == [ENCODER]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("latency_metrics", [[], [f'{DOTTED}{{"http.route"="/items"}}']])
 def test_names_with_dots(prometheus: str, scan: Scan, latency_metrics: list[str]) -> None:
     def reply(request: ReceivedRequest) -> Reply:
@@ -352,6 +356,7 @@ def test_names_with_dots(prometheus: str, scan: Scan, latency_metrics: list[str]
     assert findings.latency_metrics[WEB] == DOTTED
 
 
+@pytest.mark.extended
 def test_one_metric_per_selector(prometheus: str, scan: Scan) -> None:
     def reply(request: ReceivedRequest) -> Reply:
         has_no_name = re.search(r"(^|[^\w])\{(?!__name__=\")", request.query.get("query", ""))
@@ -404,6 +409,7 @@ def test_deleted_runs_join_those_that_a_scan_has_seen(
     _assert_one_finding(result.findings, workload)
 
 
+@pytest.mark.extended
 def test_a_baseline_recognises_deleted_jobs(scan: Scan, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     with monkeypatch.context() as patch:
         _let_the_api_list(patch, "deleted-jobs", slice(8))
@@ -414,6 +420,7 @@ def test_a_baseline_recognises_deleted_jobs(scan: Scan, monkeypatch: pytest.Monk
     assert ([outcome.verdict for outcome in comparison.outcomes], comparison.new_findings) == (["still_there"], [])
 
 
+@pytest.mark.extended
 def test_buckets_reveal_the_unit_of_each_workload(scan: Scan) -> None:
     totals = scan("units").windows.to_pandas().groupby("workload")[["requests", "latency_sum_s"]].sum()
     assert list(totals["latency_sum_s"] / totals["requests"]) == pytest.approx([0.04] * 3)
@@ -431,6 +438,7 @@ def test_a_tenant_can_neither_invent_nor_hide_a_finding(scan: Scan) -> None:
     assert sum("namespace evil" in note for note in result.findings.notes) == 1
 
 
+@pytest.mark.extended
 def test_a_tenant_can_neither_excuse_itself_nor_spoil_the_scan(scan: Scan) -> None:
     result = scan("method")
     _assert_one_finding(result.findings)
@@ -455,6 +463,7 @@ def test_several_clusters_are_not_blended_whatever_their_label(scan: Scan) -> No
         scan("argo|plain")
 
 
+@pytest.mark.extended
 def test_says_what_is_missing_and_reads_the_rest(scan: Scan) -> None:
     result = scan("odd")
     findings, windows = result.findings, result.windows.to_pandas()

@@ -17,7 +17,7 @@ START = 1_767_225_600
 END = START + 600
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @needs_prometheus
 def test_identifies_functions_by_the_names_of_their_pods(tmp_path: Path) -> None:
     history = MetricHistory(START, END)

@@ -240,6 +240,7 @@ def test_ignores_a_kubeconfig_of_another_cluster(cluster: Cluster, options: Scan
     assert any("other pods and nodes" in note for note in history.notes)
 
 
+@pytest.mark.extended
 def test_a_second_scan_reads_only_what_is_new(
     cluster: Cluster, options: ScanSettings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -373,7 +374,7 @@ def test_doctor_says_what_can_be_learned(
     assert findings[-1].fix
 
 
-@pytest.mark.extended_cases
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["kube-state-metrics", "node-exporter"])
 def test_exporters_in_default_are_ignored_until_they_are_trusted(
     cluster: Cluster, options: ScanSettings, tmp_path: Path, name: str

@@ -26,8 +26,7 @@ def usage_rows(*numbers: int, cpu: float = 1.0) -> pa.Table:
     return pa.Table.from_pylist([dict.fromkeys(RESOURCE_USAGE.names) | row for row in rows], schema=RESOURCE_USAGE)
 
 
-@pytest.mark.extended_cases
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("part", [1, 7, 1000])
 def test_inserts_new_rows_and_replaces_changed_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: int

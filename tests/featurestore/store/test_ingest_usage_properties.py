@@ -40,9 +40,9 @@ def expected(model: dict[Key, int]) -> list[tuple[Any, ...]]:
     return sorted((row["name"], row["metric"], row["at"], row["value"]) for row in rows)
 
 
+@pytest.mark.extended
 @settings(max_examples=10, deadline=None)
 @given(batches=BATCHES, part=st.sampled_from([1, 4, 1000]))
-@pytest.mark.slow
 def test_last_value_of_each_sample_wins(batches: Sequence[Sequence[Any]], part: int) -> None:
     model: dict[Key, int] = {}
     with tempfile.TemporaryDirectory() as directory, mock.patch.object(upserts, "SAMPLES_PER_TRANSACTION", part):

@@ -43,7 +43,7 @@ def test_the_controls_for_time_do_not_absorb_slowdowns_that_last(largest):
     assert read_sensitivities(model) == pytest.approx(sensitivity, rel=0.15)
 
 
-@pytest.mark.extended_cases
+@pytest.mark.extended
 @pytest.mark.parametrize(("drift", "max_share"), [(0.03, 0.02), (0.1, 0.15)])
 def test_a_duration_that_changes_with_every_spell_accuses_few_neighbours(drift, max_share):
     """With a drift of 10 %, about a third of the pairs are 5 % slower than the two spells alone, by chance."""
@@ -77,6 +77,7 @@ def test_a_pair_is_not_blamed_for_the_node_type_on_which_it_met(tmp_path):
     assert pinned["n0"].isna().all()
 
 
+@pytest.mark.extended
 def test_predict_gives_the_slowdown_on_a_node_type():
     runs = meet(np.full((N, N), 0.3), np.random.default_rng(0), CONTENTION)
     model = FunctionInterferenceModel().fit(runs.assign(node_type=runs["node"]))
@@ -106,7 +107,7 @@ ODD_TYPES = {
 }
 
 
-@pytest.mark.extended_cases
+@pytest.mark.extended
 @pytest.mark.parametrize("choose_types", ODD_TYPES.values(), ids=ODD_TYPES)
 def test_odd_node_types_change_no_verdict(choose_types):
     slowdown = np.zeros((N, N))

@@ -111,6 +111,7 @@ def record_calls(monkeypatch, module, name):
     return calls
 
 
+@pytest.mark.extended
 def test_new_data_refits_and_pools_only_the_open_slice(installation, fresh, monkeypatch):
     installation.learn(10, simulate(range(10)))
     loaded = record_calls(monkeypatch, slices, "load_slice")
@@ -207,7 +208,7 @@ def test_an_aggressor_that_has_become_harmless_is_cleared_within_three_days(inst
     assert installation.learn(fixed_on + 3, simulate(range(fixed_on, fixed_on + 3), 0.0))[PAIR]["probability"] < 0.1
 
 
-@pytest.mark.extended_cases
+@pytest.mark.extended
 @pytest.mark.parametrize(("response", "verdict"), [(0.4, "found"), (0.75, "suspected")])
 def test_pairs_are_only_suspected_if_the_nodes_may_be_full(installation, monkeypatch, response, verdict):
     capacity = NodeCapacity(np.ones(2), np.full(2, 4.0), response)

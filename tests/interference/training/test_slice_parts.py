@@ -81,7 +81,7 @@ def fitted(monkeypatch):
     return calls
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_busy_hour_gives_the_result_of_one_fit_and_later_trainings_fit_only_what_is_new(
     tmp_path, fitted, monkeypatch
 ):

@@ -71,7 +71,7 @@ def test_the_period_ends_with_the_newest_window_and_respects_the_row_limit(store
     assert choose(next_year, 48, max_rows=1) == (6, 30)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_large_history_keeps_last_nights_contention_and_says_what_it_omits(settings, store, monkeypatch):
     monkeypatch.setattr("jobs.assessment.MAX_WINDOWS", 100)
     windows = simulate_windows(hours=30)
@@ -218,7 +218,7 @@ def test_an_aggressor_that_has_become_harmless_is_quiet_but_not_cleared(settings
     assert change - 2 * HOUR < record.last_seen <= change
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_commands_find_the_noisy_neighbour_in_old_imported_windows(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     simulate_windows(hours=12).drop_columns("seconds").to_pandas().to_parquet("windows.parquet")

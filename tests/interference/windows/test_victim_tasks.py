@@ -27,7 +27,7 @@ def test_workers_depend_on_the_cpu_limit_and_the_size(monkeypatch, cpus, victims
     assert victim_tasks.count_workers(victims, rows) == expected
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_processes_give_the_same_estimates(monkeypatch):
     windows = simulate_services(Scenario(nodes=4, services=5, duration_s=43_200, window_s=300)).windows
     panel = build_panel(windows.append_column("cpu_pressure", pc.multiply(windows["cpu_cores"], 0.1)))

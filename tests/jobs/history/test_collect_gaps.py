@@ -166,7 +166,7 @@ def test_pod_that_never_has_usage_is_given_up(installation):
     assert [(gap.reason, gap.lost) for gap in installation.gaps()] == [("missing_usage", True)]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_time_before_the_servers_history_is_not_a_gap(installation):
     with fake_usage({}) as url:
         assert installation.collect(url, 31).reason == "empty"

@@ -115,7 +115,7 @@ def test_overlaps_outlive_a_neighbour_of_the_day_before(store, tmp_path):
     assert read(tmp_path / "out", "activation_overlaps", "activation_id, overlap") == [("a", 0.5), ("b", 0.5)]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_corrected_node_replaces_the_exported_overlaps(store, tmp_path):
     collect(store, MIDNIGHT)
     export_parquet(store, tmp_path / "out")
@@ -197,7 +197,7 @@ def test_any_order_of_imports_corrections_and_exports_gives_the_rows_of_the_stor
         assert_equals_store(store, tmp_path / "out", [*RUN_TABLES, "windows", "nodes"])
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_run_that_is_replaced_by_one_of_the_next_day_leaves_the_archive(store, tmp_path):
     to_midnight = (MIDNIGHT - NOON).total_seconds()
     for line in write_request(1, to_midnight - 1, 2, to_midnight + 5):
@@ -207,7 +207,7 @@ def test_a_run_that_is_replaced_by_one_of_the_next_day_leaves_the_archive(store,
     assert_equals_store(store, tmp_path / "out", RUN_TABLES)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_late_neighbour_counts_on_the_day_after_an_expired_one(store, tmp_path):
     for at in (MIDNIGHT - HOUR, MIDNIGHT + HOUR):
         collect(store, at)

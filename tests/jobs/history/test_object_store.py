@@ -58,6 +58,7 @@ def test_a_second_export_replaces_the_first(options, store, tmp_path):
     assert not (tmp_path / "s3:").exists()
 
 
+@pytest.mark.extended
 def test_rows_that_have_left_the_store_stay_in_the_bucket(options, store):
     url = f"s3://history/archive{options}"
     assert main(["export", "parquet", url]) == 0

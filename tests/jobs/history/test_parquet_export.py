@@ -158,7 +158,7 @@ parquet.export_parquet(Store(Path(sys.argv[1])), Path(sys.argv[2]))
 """
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_killed_export_leaves_only_complete_days(store: Store, exported: Path, tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", KILLED, store.path, tmp_path], check=False, timeout=120)
     assert done.returncode == -9
@@ -176,7 +176,7 @@ def test_killed_export_leaves_only_complete_days(store: Store, exported: Path, t
     assert contents(tmp_path) == complete
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_restores_day_from_backup_after_crash(store: Store, tmp_path: Path) -> None:
     export_parquet(store, tmp_path)
     place = Path("usage") / f"cluster={quote(CLUSTER, safe='')}" / "day=2024-05-01"

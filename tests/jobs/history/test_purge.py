@@ -69,6 +69,7 @@ def test_rejects_configured_or_unknown_cluster(settings: Settings) -> None:
     assert rows(settings, "edge") == before
 
 
+@pytest.mark.extended
 def test_forgotten_cluster_can_be_imported_again(settings: Settings) -> None:
     file = Path("h.csv")
     file.write_text("activation_id,function,start,end\na,ns/f,1714521600000,1714521601000\n", "utf-8")

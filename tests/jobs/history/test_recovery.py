@@ -298,7 +298,7 @@ def test_backup_and_restore_work_while_another_process_writes(copy, repository):
     assert (select(Store(settings.path), query), read_documents(copy)) == ([(0, True)], DOCUMENTS)
 
 
-@pytest.mark.extended_cases
+@pytest.mark.extended
 @pytest.mark.parametrize("loss", ["volume", "cluster"])
 def test_a_backup_with_less_history_keeps_the_earlier_one(tmp_path, monkeypatch, loss):
     monkeypatch.chdir(tmp_path)

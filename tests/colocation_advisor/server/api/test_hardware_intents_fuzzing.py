@@ -51,7 +51,7 @@ def _restore(url: str) -> None:
             assert client.post(path, json=body).status_code in (201, 409)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_generated_requests_conform_to_openapi(url_with_parents: str) -> None:
     document = httpx.get(f"{url_with_parents}/openapi.json").json()
     document["paths"] = {path: item for path, item in document["paths"].items() if path.startswith("/v2/")}

@@ -96,7 +96,7 @@ def test_harm_on_a_rare_node_type_is_not_cleared():
     assert large < 0.02 < 0.08 < small
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_pair_does_not_depend_on_functions_on_other_nodes():
     runs = simulate({"a": ("small", 0.2), "b": ("large", 0.03)})
     strangers = simulate(dict.fromkeys("stuvwxyz", ("large", 0.0)), ["other"], seed=1)

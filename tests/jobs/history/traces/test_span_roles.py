@@ -128,6 +128,7 @@ def test_sidecar_less_its_wait_is_the_run(history):
     ]
 
 
+@pytest.mark.extended
 def test_waits_and_calls_are_the_same_in_any_order_of_arrival(history):
     call = span(2, 10, 1020, parent=1, kind=CLIENT, attributes={"server.address": "resize.shop"})
     parts = [
