@@ -48,7 +48,6 @@ def test_spark_matches_local_under_all_conditions_of_real_clusters(tmp_path: Pat
     assert_engines_agree(tmp_path, "simulated", cluster.url)
 
 
-@pytest.mark.extended
 def test_spark_fits_the_same_parts_of_busy_hours(tmp_path: Path, cluster: Cluster) -> None:
     rows, _ = simulate_busy_hour()
     store = Store(tmp_path / "local.duckdb")

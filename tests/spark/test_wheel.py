@@ -15,7 +15,6 @@ def installed(repository: Path, tmp_path_factory: pytest.TempPathFactory) -> Pat
     return install_wheel(wheel, tmp_path_factory.mktemp("environment"), "spark")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_training_finds_the_simulated_pair(layout: str, installed: Path, tmp_path: Path, monkeypatch) -> None:
     activate(installed, monkeypatch)

@@ -21,7 +21,6 @@ def approx(value):
     return pytest.approx(value, rel=1e-6, abs=1e-9) if isinstance(value, float) else value
 
 
-@pytest.mark.extended
 def test_window_fits_on_spark_equal_the_local_ones(cluster, tmp_path):
     settings = Settings(store=StoreSettings(path=tmp_path / "history.duckdb"))
     store, now = Store(settings.store.path), BEGIN + dt.timedelta(days=1)
@@ -49,7 +48,6 @@ def test_window_fits_on_spark_equal_the_local_ones(cluster, tmp_path):
     assert sorted(found) == [(CART, REPORT), (f"{CART}-2", f"{REPORT}-2")]
 
 
-@pytest.mark.extended
 def test_the_setting_sends_only_changed_slices(cluster, tmp_path, monkeypatch):
     files = StoreSettings(path=tmp_path / "history.duckdb")
     store, now = Store(files.path), BEGIN + dt.timedelta(days=3)

@@ -22,7 +22,6 @@ def run(marker):
 """
 
 
-@pytest.mark.extended
 def test_tasks_survive_one_worker_but_not_other_code_or_the_loss_of_all(tmp_path: Path, monkeypatch):
     """One test covers these in turn, because each would need a cluster of its own."""
     with start_cluster(tmp_path) as cluster:
