@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
-import pytest
 
 from benchmarks.accuracy.functions import CONDITIONS, import_history
 from featurestore.schemas import DETAIL_TABLES
