@@ -19,7 +19,7 @@ from benchmarks.reporting import MissingRequirement
 from colocation_advisor import FunctionInterferenceModel
 from featurestore.array_types import Floats, Ints
 from testbed.locations import SHARED
-from testbed.simulation.spells import Spell, lay_out_spells, name_function
+from testbed.simulation.spells import Spell, name_function, schedule_spells
 
 _SPAN_NODES: Final = 3
 #: The t-test needs this many runs with and without the neighbour, and has this false discovery rate.
@@ -56,7 +56,7 @@ def _measure_gpu_jobs(seed: int) -> Scores:
         if np.isfinite(truth[first, second] + truth[second, first]) and rng.random() < 0.5:
             has_met[first, second] = has_met[second, first] = True
             spells.append(Spell(int(rng.integers(2)), {first: truth[first, second], second: truth[second, first]}))
-    model = FunctionInterferenceModel().fit(lay_out_spells(spells, rng))
+    model = FunctionInterferenceModel().fit(schedule_spells(spells, rng))
 
     names = np.array([name_function(job) for job in range(n)])
     sensitivity = model.factors_["sensitivity"].reindex(names).fillna(0.0)

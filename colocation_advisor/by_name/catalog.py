@@ -61,8 +61,8 @@ class Catalog:
         for spelling in spellings:
             # `list_matches` reads all names that it gets, so it gets only those that could match.
             likely = {spelling, respell_name(spelling), *self._subjects.list_owners(spelling)} & self._names
-            known = set(filter(is_visible, likely.union(self._by_short_name.get(spelling, ()), declared)))
-            if subject := choose_match(spelling, self._subjects.list_matches(spelling, known)):
+            visible = set(filter(is_visible, likely.union(self._by_short_name.get(spelling, ()), declared)))
+            if subject := choose_match(spelling, self._subjects.list_matches(spelling, visible)):
                 return subject
         raise UnknownName(
             f"no workload or function {name[:_MAX_QUOTED]!r} is known; use namespace/name or namespace/kind/name, as"

@@ -34,7 +34,7 @@ SESSION_COOKIE: Final = "colocate_session"
 GRANTED_NAMESPACE: Final = "granted_namespace"
 USER: Final = "user_name"
 NAMESPACE_PAGES: Final = ("overview", "problem", "workloads", "workload", "pair", "nodes", "node")
-#: What a RoleBinding grants. These routes read their data through `colocation_advisor.server.selection`.
+#: The routes that a RoleBinding gives access to. They read their data through `colocation_advisor.server.selection`.
 NAMESPACE_PATHS: Final = frozenset(
     ["/v1/findings", "/v1/workloads", "/v1/functions", "/v1/interference"]
     + [f"/v1/pages/{page}" for page in NAMESPACE_PAGES]

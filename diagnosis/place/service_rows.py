@@ -303,8 +303,8 @@ class ServiceRows:
         """
         traffic = self._traffic
         work_s, unexplained_s = (
-            self._parts.get(Origin(Subject(each, self._service.name)), 0.0 * traffic.delay_s)
-            for each in (Cause.OWN_WORK, Cause.UNEXPLAINED)
+            self._parts.get(Origin(Subject(cause, self._service.name)), 0.0 * traffic.delay_s)
+            for cause in (Cause.OWN_WORK, Cause.UNEXPLAINED)
         )
         is_counted = 2 * (work_s + unexplained_s) > traffic.delay_s
         is_function = traffic.has_runs and not traffic.has_pod_latency

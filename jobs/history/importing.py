@@ -200,7 +200,7 @@ def import_files(
         (parse_rejections + store_rejections)[:5],
         parsed.ignored,
         tuple(notes),
-        sum_no_runs(each for result in results for each in result.no_runs),
+        sum_no_runs(count for result in results for count in result.no_runs),
     )
 
 
@@ -278,9 +278,9 @@ def _parse_activations(files: Sequence[Path], at: datetime, done: Callable[[Path
         if summaries:
             batches.append(Batch("activations", parts=spool))
         periods = tuple(
-            Period(from_micros(each.first_start), from_micros(each.last_start))
-            for each in summaries
-            if each.first_start is not None and each.last_start is not None
+            Period(from_micros(summary.first_start), from_micros(summary.last_start))
+            for summary in summaries
+            if summary.first_start is not None and summary.last_start is not None
         )
         return _Parsed(tuple(batches), tuple(dict.fromkeys(ignored)), tuple(notes), None, periods, stack.pop_all())
 

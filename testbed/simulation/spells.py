@@ -24,7 +24,7 @@ def name_function(number: int) -> str:
     return f"guest/f{number}"
 
 
-def lay_out_spells(spells: Sequence[Spell], rng: np.random.Generator, n_runs: int = 40) -> pd.DataFrame:
+def schedule_spells(spells: Sequence[Spell], rng: np.random.Generator, n_runs: int = 40) -> pd.DataFrame:
     """Return the activations of the spells in random order. The slowest function of each runs `n_runs` times."""
     rows = []
     free_from: dict[int, float] = {}

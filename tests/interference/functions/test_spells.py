@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.accuracy.inputs import run_command
 from colocation_advisor import FunctionInterferenceModel
-from testbed.simulation.spells import Spell, lay_out_spells, name_function
+from testbed.simulation.spells import Spell, name_function, schedule_spells
 
 pytestmark = pytest.mark.slow
 
@@ -27,7 +27,7 @@ def meet(slowdown, rng, contention=(1.0, 1.0), drift=0.0, nodes_of=None):
         spells.append(Spell(node, {function: contention[node] * size for function, size in sides.items()}))
     for _, slowdowns in spells:
         slowdowns.update({function: (1 + size) * rng.lognormal(0, drift) - 1 for function, size in slowdowns.items()})
-    return lay_out_spells(spells, rng)
+    return schedule_spells(spells, rng)
 
 
 def read_sensitivities(model):

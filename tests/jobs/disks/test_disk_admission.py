@@ -194,7 +194,7 @@ def test_extender_priorities_include_interference_if_enabled():
     """A batch pod on A slows hello by 80 %, so A's interference score is 1 / 1.8 of B's."""
     slowed = {("guest/hello", "guest/batch"): 0.8}
     world = Scenario([node("A"), node("B")], pods=[running_pod("guest/batch", "A")], slowdowns=slowed)
-    advisor = Advisor(FixedState(world), POLICY, now=lambda: NOW)
+    advisor = Advisor(FixedState(world), POLICY, deadline=60.0, now=lambda: NOW)
     plans = DiskPlanner(DiskSettings(), ServedCluster("c1"), lambda: empty_snapshot(NOW), None).plan
 
     def scores(manifest, names, interference=advisor.interference_scores):

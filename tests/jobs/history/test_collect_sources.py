@@ -30,7 +30,7 @@ def test_disabled_source_is_not_collected_or_scheduled(
     off: dict[str, object], disabled: set[str], tmp_path: Path
 ) -> None:
     settings = Settings.model_validate({"clusters": [{"name": "c1", "kubernetes": {}}], **off})
-    store = Store(tmp_path / "s.duckdb", timedelta(seconds=1))
+    store = Store(tmp_path / "s.duckdb")
     assert {source.name for source in configured_sources(settings, settings.clusters[0], store)} == ALL - disabled
     scheduled = {job.name for job in plan_jobs(settings, None)}
     assert scheduled == ALL - disabled - {"regions"} | {"learn"}  # the supervisor watches regions instead
@@ -51,7 +51,7 @@ def test_cluster_without_drives_skips_drive_usage_in_one_step(tmp_path: Path) ->
             writes.append(work)
             return super().write(work, prepared)
 
-    store = Counting(tmp_path / "s.duckdb", timedelta(seconds=1))
+    store = Counting(tmp_path / "s.duckdb")
     store.write(lambda con: queries.advance_watermark(con, "c1", "usage", "drive", now - timedelta(days=30)))
     writes.clear()
     results = collect.run(settings, now=lambda: now, only=["usage"], store=store)

@@ -63,7 +63,7 @@ class Served:
         self.recorded: list[AdmissionResult] = []
         policy = replace(Policy(excluded_namespaces=("kube-system",)), mode=mode)  # type: ignore[arg-type]
         state: Any = Fixed(Scenario(list(nodes)))
-        self.advisor = Advisor(state, policy, intents=lambda: self.watched.current)
+        self.advisor = Advisor(state, policy, deadline=60.0, intents=lambda: self.watched.current)
         self.admission = AdmissionHandler(
             Decider(self.advisor, AssumedPods()).decide, self._keep, self.tally, lambda: NOW
         )

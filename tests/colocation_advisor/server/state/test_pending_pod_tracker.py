@@ -29,7 +29,7 @@ def admitted(number: int) -> dict:
     """Return a pod that another replica has patched and that is not bound yet."""
     manifest = pod("hello", requests={"cpu": "1"})
     uid = f"{number:08d}-0000-4000-8000-000000000000"
-    decider = Decider(Advisor(FixedState(SCENARIO), POLICY, now=lambda: NOW), AssumedPods())
+    decider = Decider(Advisor(FixedState(SCENARIO), POLICY, deadline=60.0, now=lambda: NOW), AssumedPods())
     request = admission_review.decode_review(msgspec.json.encode(reviewed(manifest, uid=uid, namespace="ow"))).request
     response = json.loads(decider.decide(request, NOW, dry_run=False).encode_response(uid))["response"]
     patched: dict = jsonpatch.apply_patch(manifest, json.loads(base64.b64decode(response["patch"])))
@@ -72,7 +72,7 @@ def test_pod_is_forgotten_when_bound_or_deleted(tracker: PendingPodTracker, assu
 
 def test_local_decision_keeps_its_assumed_node(tracker: PendingPodTracker, assumed: AssumedPods) -> None:
     manifest = admitted(1)
-    decider = Decider(Advisor(FixedState(SCENARIO), POLICY, now=lambda: NOW), assumed)
+    decider = Decider(Advisor(FixedState(SCENARIO), POLICY, deadline=60.0, now=lambda: NOW), assumed)
     uid = manifest["metadata"]["annotations"]["colocation.internal/decision"]
     bare = pod("hello", requests={"cpu": "1"})
     request = admission_review.decode_review(msgspec.json.encode(reviewed(bare, uid=uid, namespace="ow"))).request

@@ -152,7 +152,7 @@ def test_response_equals_the_recommendation(pod, namespace):
 def test_reinvocation_on_its_own_result_changes_nothing(mode, event, name):
     scenario = replace(SCENARIO, workflows=[make_workflow(critical_action("hello"))])
     state, policy = FixedState(scenario), Policy(mode=mode)
-    advisor = Advisor(state, policy)
+    advisor = Advisor(state, policy, deadline=60.0)
     pod = _hello() if name == "plain" else workflow_pod("hello", labels={"openwhisk/namespace": "guest"})
     at = state.current.view.created + policy.stale_after
 
@@ -240,14 +240,16 @@ def test_api_request_defaults_to_the_only_cluster_in_the_snapshot():
 
     body = RecommendationRequest(_hello())
     recommendation = Advisor(
-        Unnamed(SCENARIO), POLICY, now=lambda: NOW, served=ServedCluster("default", explicit=False)
+        Unnamed(SCENARIO), POLICY, deadline=60.0, now=lambda: NOW, served=ServedCluster("default", explicit=False)
     ).recommend(body)
     assert "guest/hello" in " ".join(reason.sentence for reason in recommendation.reasons)
 
     several = Unnamed(SCENARIO)
     several.current = replace(several.current, snapshot=replace(SCENARIO.snapshot(), clusters=("c1", "c2")))
     with pytest.raises(BadInput, match=r"several clusters; specify one of c1, c2$"):
-        Advisor(several, POLICY, now=lambda: NOW, served=ServedCluster("default", explicit=False)).recommend(body)
+        Advisor(
+            several, POLICY, deadline=60.0, now=lambda: NOW, served=ServedCluster("default", explicit=False)
+        ).recommend(body)
 
 
 def test_burst_gets_no_more_required_terms_than_the_remaining_nodes_can_hold():
@@ -258,7 +260,9 @@ def test_burst_gets_no_more_required_terms_than_the_remaining_nodes_can_hold():
         slowdowns={("guest/hello", "guest/batch"): 0.8},
         workflows=[make_workflow(critical_action("hello"))],
     )
-    decider = Decider(Advisor(FixedState(scenario), Policy(mode="require"), now=lambda: NOW), AssumedPods())
+    decider = Decider(
+        Advisor(FixedState(scenario), Policy(mode="require"), deadline=60.0, now=lambda: NOW), AssumedPods()
+    )
     pod = workflow_pod("hello", requests={"cpu": "1"})
     results = [decider.decide(make_review(pod, "ow", number), NOW, dry_run=False) for number in range(7)]
     required = ["requiredDuring" in str(decode_patch(result.encode_response("u"))) for result in results]
@@ -269,7 +273,9 @@ def test_burst_of_fifty_pods_is_spread():
     requests = {"requests": {"cpu": "250m"}}
     pod = _hello() | {"spec": {"containers": [{"name": "c", "resources": requests}]}}
     assumed = AssumedPods()
-    decider = Decider(Advisor(FixedState(replace(SCENARIO, load={})), POLICY, now=lambda: NOW), assumed)
+    decider = Decider(
+        Advisor(FixedState(replace(SCENARIO, load={})), POLICY, deadline=60.0, now=lambda: NOW), assumed
+    )
     for number in range(50):
         decider.decide(make_review(pod, "ow", number), NOW, dry_run=False)
     by_node = dict.fromkeys(("n0", "n1", "n2", "n3"), 0)
@@ -281,7 +287,7 @@ def test_burst_of_fifty_pods_is_spread():
 
 @pytest.mark.parametrize("uid", ["u-1", 'odd "uid"', "é" * 36, "00000000-0000-4000-8000-000000000000"])
 def test_any_uid_appears_in_the_response_and_the_annotation(uid):
-    decider = Decider(Advisor(FixedState(SCENARIO), POLICY, now=lambda: NOW), AssumedPods())
+    decider = Decider(Advisor(FixedState(SCENARIO), POLICY, deadline=60.0, now=lambda: NOW), AssumedPods())
     request = msgspec.structs.replace(make_review(_hello(), "ow", 1), uid=uid)
     response = decider.decide(request, NOW, dry_run=True).encode_response(uid)
     assert json.loads(response)["response"]["uid"] == uid
@@ -295,7 +301,7 @@ def test_long_names_are_truncated_in_the_decision():
         "spec": {"containers": []},
     }
     pod["metadata"].setdefault("annotations", {})["workflow"] = "w" * 300_000
-    decider = Decider(Advisor(FixedState(SCENARIO), POLICY, now=lambda: NOW), AssumedPods())
+    decider = Decider(Advisor(FixedState(SCENARIO), POLICY, deadline=60.0, now=lambda: NOW), AssumedPods())
     record = decider.decide(make_review(pod, "ow", 1), NOW, dry_run=False).decision
     assert (record.pod, record.function) == ("p" * 253, "f" * 1021 + "...")
     document = json.loads(msgspec.json.encode(record.document))
@@ -308,7 +314,7 @@ def test_long_names_are_truncated_in_the_decision():
 )
 def test_prewarm_pods_are_skipped_and_counted(name, cause):
     pod = {"metadata": {"name": name, "labels": {"user-action-pod": "true"}}, "spec": {"containers": []}}
-    decider = Decider(Advisor(FixedState(SCENARIO), POLICY, now=lambda: NOW), AssumedPods())
+    decider = Decider(Advisor(FixedState(SCENARIO), POLICY, deadline=60.0, now=lambda: NOW), AssumedPods())
     result = decider.decide(make_review(pod, "ow", 1), NOW, dry_run=False)
     assert result.reason == cause
     assert (result.decision.outcome == "skipped") is (cause == "prewarm")
@@ -321,7 +327,7 @@ def test_label_prefix_is_configurable():
     view = load_view(
         snapshot, "c1", NOW, nodes=SCENARIO.nodes, pods=SCENARIO.pods, label_prefix=policy.label_prefix,
     )  # fmt: skip
-    decider = Decider(Advisor(FixedState(SCENARIO, view), policy, now=lambda: NOW), AssumedPods())
+    decider = Decider(Advisor(FixedState(SCENARIO, view), policy, deadline=60.0, now=lambda: NOW), AssumedPods())
     pod = _hello()
     pod["metadata"]["labels"]["advice.example.org/function"] = "forged"
     patched = jsonpatch.apply_patch(
@@ -363,7 +369,9 @@ def test_skipped_rules_are_counted():
 
 def admit_burst(mode: str = "prefer") -> tuple[Advisor, list[dict[str, Any]]]:
     """Admit a burst that fills one node after another. Return the decider and the patched pods."""
-    decider = Decider(Advisor(FixedState(SCENARIO), replace(POLICY, mode=mode), now=lambda: NOW), AssumedPods())
+    decider = Decider(
+        Advisor(FixedState(SCENARIO), replace(POLICY, mode=mode), deadline=60.0, now=lambda: NOW), AssumedPods()
+    )
     pod = _hello() | {"spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": "500m"}}}]}}
     reviews = [make_review(pod, "ow", number) for number in range(30)]
     patches = [decode_patch(decider.decide(item, NOW, dry_run=False).encode_response(item.uid)) for item in reviews]

@@ -44,7 +44,7 @@ def test_a_pod_without_requirements_is_not_changed(function):
     ],
 )
 def test_the_creator_of_a_pod_is_warned_of_a_requirement_that_is_not_enforced(mode, manifest, count):
-    decider = Decider(Advisor(FixedState(SCENARIO), Policy(mode=mode)), AssumedPods())
+    decider = Decider(Advisor(FixedState(SCENARIO), Policy(mode=mode), deadline=60.0), AssumedPods())
     request = admission_review.decode_review(encode_json(review(manifest, namespace="ow"))).request
     response = json.loads(decider.decide(request, NOW, dry_run=False).encode_response("u"))["response"]
     assert ["does not enforce" in warning for warning in response.get("warnings", ())] == [True] * count

@@ -30,7 +30,9 @@ class Webhook:
     def __init__(self, now: datetime = NOW) -> None:
         self.decided: list[AdmissionResult] = []
         self.counters = InspectableCounters()
-        decider = Decider(Advisor(FixedState(SCENARIO), Policy(mode="prefer"), now=lambda: now), AssumedPods())
+        decider = Decider(
+            Advisor(FixedState(SCENARIO), Policy(mode="prefer"), deadline=60.0, now=lambda: now), AssumedPods()
+        )
         self._admission = AdmissionHandler(decider.decide, self._record, self.counters, lambda: now)
 
     def _record(self, decided: AdmissionResult) -> bool:

@@ -119,8 +119,8 @@ def test_a_late_watch_is_no_evidence():
     cluster = Cluster(lambda admitted: True)
     admitted = [cluster.admit(pod("guest/hello")) for _ in range(8)]
     assert not all(map(has_terms, admitted))
-    for each in admitted:
-        cluster.show(each)
+    for admitted_pod in admitted:
+        cluster.show(admitted_pod)
     assert cluster.list_paused() == [[], []]
 
 
