@@ -21,17 +21,19 @@ from pipeline.records import Pod
 
 #: Never develop with these seeds.
 _SEEDS: Final = range(14_301, 14_307)
+#: The scheduler's tie-breaks alone can change the lost time of one replay by more than the advice does.
+_REPLAYS: Final = 16
 
 
 def run(scale: float) -> list[Figure]:
     """Return the share of the lost time that the advice wins back."""
     policies = {"alone": lambda _: _Spreading, "advised": lambda settings: partial(_Advised, policy=settings)}
     with patch.dict(POLICIES, policies, clear=True):
-        results = [simulate_policies(seed) for seed in _SEEDS[: max(round(scale * len(_SEEDS)), 1)]]
+        results = [simulate_policies(seed, replays=_REPLAYS) for seed in _SEEDS[: max(round(scale * len(_SEEDS)), 1)]]
     shares = [(each["alone"].mean - each["advised"].mean) / (each["alone"].mean - 1) for each in results]
     mean = float(np.mean(shares))
     unserved = sum(each["advised"].unserved - each["alone"].unserved for each in results)
-    note = f"worst {min(shares):.2f}; {unserved} more activations were never served"
+    note = f"worst {min(shares):.2f}; {unserved:.0f} more activations were never served"
     return [Figure("share of the lost time won back, mean", mean, "", goal=">= 0", met=mean >= 0, note=note)]
 
 

@@ -34,9 +34,17 @@ _CLUSTER = "simulated"
 
 
 def simulate_policies(
-    seed: int, setting: cluster.ScenarioConfig = SETTING, *, names: Collection[str] = (), equal_nodes: bool = False
+    seed: int,
+    setting: cluster.ScenarioConfig = SETTING,
+    *,
+    names: Collection[str] = (),
+    equal_nodes: bool = False,
+    replays: int = 1,
 ) -> dict[str, Outcome]:
-    """Return the outcome of the named policies, or of all, in the scenario with this seed."""
+    """Return the outcome of the named policies, or of all, in the scenario with this seed.
+
+    It is the mean of `replays` replays, which break the ties between nodes differently.
+    """
     scenario = cluster.draw_scenario(seed, setting)
     if equal_nodes:
         scenario = replace(scenario, speed=np.ones_like(scenario.speed))
@@ -58,7 +66,8 @@ def simulate_policies(
         )
         middle = _START + timedelta(seconds=split)
         training, replayed = Period(_START, middle), Period(middle, now)
-        return replay_history(settings, _CLUSTER, training, replayed, _true_slowdowns(scenario), seed, names)
+        seeds = range(seed, seed + replays)
+        return replay_history(settings, _CLUSTER, training, replayed, _true_slowdowns(scenario), seeds, names)
 
 
 def _simulate_episode(scenario: cluster.Scenario, number: int) -> cluster.Records:
@@ -137,7 +146,7 @@ def run(scale: float = 1.0) -> list[Figure]:
             "pods",
             goal="<= 0",
             met=max(extra_pending) <= 0,
-            note=", ".join(f"{name} {pods}" for name, pods in pending.items()),
+            note=", ".join(f"{name} {pods:.0f}" for name, pods in pending.items()),
         ),
     ]
 

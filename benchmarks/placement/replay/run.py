@@ -1,7 +1,7 @@
 """Replay a cluster's history under each placement policy and summarise the outcomes."""
 
-from collections.abc import Collection
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Sequence
+from dataclasses import astuple, dataclass, replace
 
 import numpy as np
 import pyarrow as pa
@@ -48,12 +48,12 @@ class Outcome:
     p95: float
     p99: float
     slowed: float
-    pending: int
-    delayed: int
-    unserved: int
-    nodes: int
-    runs: int
-    pods: int
+    pending: float
+    delayed: float
+    unserved: float
+    nodes: float
+    runs: float
+    pods: float
 
 
 def summarize_replay(policy: str, scenario: Scenario, replayed: ReplayResult) -> Outcome:
@@ -89,10 +89,10 @@ def replay_history(
     training: Period,
     replayed: Period,
     true_slowdowns: pa.Table,
-    seed: int,
+    seeds: Sequence[int],
     names: Collection[str] = (),
 ) -> dict[str, Outcome]:
-    """Train on one period of a stored history, and return each policy's outcome in the next.
+    """Train on one period of a stored history, and return each policy's mean outcome in the next.
 
     Args:
         settings: The configuration, which names the store.
@@ -100,7 +100,7 @@ def replay_history(
         training: The period to learn from.
         replayed: The period to replay.
         true_slowdowns: The columns victim, aggressor and slowdown (a fraction).
-        seed: Breaks ties between nodes.
+        seeds: Each one breaks the ties between nodes in one replay.
         names: The policies to replay. By default, all.
     """
     store = Store(settings.store.path, settings.store.deadline)
@@ -109,11 +109,13 @@ def replay_history(
     configured = client_factories.build_policy(settings, cluster, mode="prefer")
     rule_settings = replace(configured, function_namespaces=(ALL_NAMESPACES,))
     step = settings.schedule.step.total_seconds()
-    return {
-        name: summarize_replay(name, scenario, replay_scenario(scenario, create(rule_settings), seed=seed, step=step))
-        for name, create in POLICIES.items()
-        if name in (names or POLICIES)
-    }
+    outcomes = {}
+    for name, create in POLICIES.items():
+        if name in (names or POLICIES):
+            replays = (replay_scenario(scenario, create(rule_settings), seed=seed, step=step) for seed in seeds)
+            figures = [astuple(summarize_replay(name, scenario, replay))[1:] for replay in replays]
+            outcomes[name] = Outcome(name, *np.mean(figures, axis=0).tolist())
+    return outcomes
 
 
 def _load_period(settings: Settings, store: Store, cluster: str, window: Period) -> FittedPeriod:

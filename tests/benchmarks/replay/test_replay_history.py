@@ -38,7 +38,7 @@ def test_outcomes_with_true_slowdowns(tmp_path: Path) -> None:
     assert main(["--config", str(config), "import", "activations", str(file), "--cluster", "hand"]) == 0
     truth = pa.table({"victim": ["guest/a"], "aggressor": ["guest/b"], "slowdown": [1.0]})
     half, end = BEGIN + timedelta(minutes=30), BEGIN + timedelta(hours=1)
-    outcomes = replay_history(load_settings(config), "hand", Period(BEGIN, half), Period(half, end), truth, seed=0)
+    outcomes = replay_history(load_settings(config), "hand", Period(BEGIN, half), Period(half, end), truth, range(3))
     # As recorded, one of four activations takes twice as long, so the mean is 5 / 4. When separated, it is 1.
     assert outcomes["as-happened"].mean == pytest.approx(1.25, abs=1e-6)
     assert outcomes["as-happened"].slowed == pytest.approx(0.25)
