@@ -51,7 +51,7 @@ def configure_for_library() -> None:
         structlog.configure(
             wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING),
             logger_factory=structlog.stdlib.LoggerFactory(),
-            processors=_renderers(),
+            processors=list(_renderers()),  # structlog changes this list in place.
         )
 
 

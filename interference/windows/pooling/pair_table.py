@@ -250,7 +250,8 @@ def _add_tail(mean: pd.DataFrame, tail: pd.DataFrame) -> pd.DataFrame:
     """
     # Differences between pods are magnified in the tail, so they say too little about a steady neighbour.
     is_reliable = ~tail["is_steady"] & tail["status"].eq(PairStatus.OBSERVED)
-    tail = tail[is_reliable].reindex(mean.index)
+    reliable = tail[is_reliable]
+    tail = reliable.reindex(mean.index)
     tail_blames = tail["verdict"].isin(BLAMED)
     tail_finds = tail["verdict"] == Verdict.FOUND
     mean_finds = mean["verdict"] == Verdict.FOUND
@@ -260,10 +261,10 @@ def _add_tail(mean: pd.DataFrame, tail: pd.DataFrame) -> pd.DataFrame:
     tail_decides = shows_more.where(mean_is_observed, tail_blames)
     tail_decides &= mean["reason"] != Reason.USAGE_TOO_SMALL
 
-    pairs = mean.mask(tail_decides, tail, axis=0)
+    pairs = pd.concat([mean[~tail_decides], reliable.loc[mean.index[tail_decides]]]).reindex(mean.index)
     is_blamed_for_tail = tail_decides & tail_blames
     pairs[SIZES] = mean[SIZES]
-    pairs["resource_index"] = mean["resource_index"].mask(is_blamed_for_tail, tail["resource_index"])
+    pairs["resource_index"] = mean["resource_index"].mask(is_blamed_for_tail, pairs["resource_index"])
     pairs["reacts"] = mean["reacts"] | is_blamed_for_tail
     pairs["slow_request_increase"] = TAIL_SCALE * tail["slowdown"]
     return pairs
