@@ -41,7 +41,7 @@ def estimate_cpu_inflation(panel: Panel) -> Singles:
         excess[rows] = _measure_excess_cpu(panel, rows)
     cells = panel.cells()
     on_node = pd.Series(excess).groupby(cells).transform("median")
-    usual_sd = SD_PER_MAD * np.nan_to_num(on_node.abs().median())
+    usual_sd = SD_PER_MAD * np.nan_to_num(on_node.dropna().abs().median())
     threshold = max(_MIN_NODE_INFLATION, _MIN_NODE_INFLATION_Z * usual_sd)
     node_inflation = np.where(on_node > threshold, on_node, 0.0)
 
