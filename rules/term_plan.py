@@ -173,7 +173,7 @@ def plan_terms(request: Request, outcome: RuleOutcome, view: View, policy: Polic
     if request.is_bare_function and not spreadings:
         plan = _rank_nodes(plan, request, outcome, view, policy)
     else:
-        plan = _avoid_nodes(plan, request, outcome, view, spreadings)
+        plan = _avoid_nodes(plan, request, outcome, view, policy, spreadings)
     if plan.obstacle and plan.terms and not request.static:  # Without terms, the summary gives the reason.
         plan = replace(
             plan, notes=(*plan.notes, RuleReason("unranked", f"no node is named, because {plan.obstacle}"))
@@ -202,7 +202,7 @@ def _find_obstacle(request: Request, outcome: RuleOutcome, view: View, policy: P
 
 
 def _avoid_nodes(
-    plan: TermPlan, request: Request, outcome: RuleOutcome, view: View, spreadings: list[Spreading]
+    plan: TermPlan, request: Request, outcome: RuleOutcome, view: View, policy: Policy, spreadings: list[Spreading]
 ) -> TermPlan:
     """Add the capped terms, and find the nodes on which the pod is expected."""
     combined = outcome.combined
@@ -224,7 +224,9 @@ def _avoid_nodes(
     }
     no_time = np.zeros(len(view.nodes))
     costs = NodeCosts(no_time if added_time is None else added_time, levels, pod_weights, penalties)
-    avoidance = avoid_costly_nodes(request, view, combined, costs, spreadings, may_name_nodes=not obstacle)
+    avoidance = avoid_costly_nodes(
+        request, view, combined, costs, spreadings, label_prefix=policy.label_prefix, may_name_nodes=not obstacle
+    )
     names = [view.nodes.names[node] for node in avoidance.avoided]
     agreement = avoidance.agreement
     best = agreement.combined.order[0]

@@ -95,6 +95,7 @@ def avoid_costly_nodes(
     costs: NodeCosts,
     spreadings: list[Spreading],
     *,
+    label_prefix: str,
     may_name_nodes: bool,
 ) -> Avoidance:
     """Grade the ranked nodes by their risks and the time that a pod adds there, and return one term for each grade.
@@ -105,6 +106,7 @@ def avoid_costly_nodes(
         combined: The nodes that the pod can use, as the rules rank them. There must be at least one.
         costs: What the pod would meet there.
         spreadings: How the pod's replicas should be spread. It is empty for a pod without replicas.
+        label_prefix: The prefix of the advisor's labels and annotations.
         may_name_nodes: If False, the result has no terms.
     """
     usable = combined.order
@@ -114,7 +116,7 @@ def avoid_costly_nodes(
     cap = LIMITS.max_cap
     if spreadings:
         replicas, n_others = _count_replicas(request, view, spreadings[0])
-        worth = measure_spreading(request.pod, view, usable)
+        worth = measure_spreading(request.pod, view, usable, label_prefix)
         cap = min(cap, worth.points - LIMITS.margin)
         if may_name_nodes and cap > 0 and not worth.separates_nodes:
             is_crowded = replicas > replicas[usable].min()

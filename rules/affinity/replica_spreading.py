@@ -8,7 +8,7 @@ The remedy is a second term in the same score: anti-affinity among the replicas.
 - the second replica does not join the first one, and
 - a favoured node or zone gets at most ``maxSkew`` more replicas than another one.
 
-No term is needed if there are enough favoured nodes, because the scheduler then spreads the replicas over them.
+No term is needed if there are enough favoured nodes, and the scheduler spreads the replicas over them by itself.
 """
 
 import math
@@ -59,6 +59,7 @@ class Spreading:
         topology_key: The node label whose values are the domains.
         max_skew: The accepted difference in the number of replicas between two domains.
         declared: Whether the pod asks for it, as opposed to the scheduler's default.
+        is_scored: Whether the scheduler applies it by itself. It does not for an operator's pods without a Service.
     """
 
     selector: LabelSelector
@@ -66,6 +67,7 @@ class Spreading:
     topology_key: str
     max_skew: int
     declared: bool
+    is_scored: bool = True
 
     def count_replicas(self, pod: PendingPod, view: View) -> Ints:
         """Count the bound replicas on each node."""
@@ -87,8 +89,17 @@ def find_spreadings(request: Request, view: View, label_prefix: str) -> list[Spr
     workload = identify_workload(pod.namespace, pod.name, pod.labels, pod.owner_kind, pod.owner_name)
     defaults = []
     if selector is not None and not is_batch(workload.key):
-        defaults = [Spreading(selector, _REVISION_KEYS, key, skew, False) for key, skew in _DEFAULT_MAX_SKEW.items()]
+        is_scored = _gets_default_spreading(pod, view)
+        defaults = [
+            Spreading(selector, _REVISION_KEYS, key, skew, declared=False, is_scored=is_scored)
+            for key, skew in _DEFAULT_MAX_SKEW.items()
+        ]
     return _add_declared(pod.manifest, defaults, label_prefix)
+
+
+def _gets_default_spreading(pod: PendingPod, view: View) -> bool:
+    """Return whether the scheduler knows the replicas of a pod, from its owner or from a Service."""
+    return pod.owner_kind in _SPREAD_KINDS or _find_service(pod, view) is not None
 
 
 def _find_service(pod: PendingPod, view: View) -> LabelSelector | None:
@@ -114,15 +125,16 @@ class SpreadingWorth(NamedTuple):
     separates_nodes: bool
 
 
-def measure_spreading(pod: PendingPod, view: View, usable: Indices) -> SpreadingWorth:
+def measure_spreading(pod: PendingPod, view: View, usable: Indices, label_prefix: str) -> SpreadingWorth:
     """Apply the score of the scheduler's plugin PodTopologySpread to the second replica of a pod."""
     zones = np.unique(view.nodes.domains(ZONE)[usable])
     n_domains = {HOSTNAME: min(len(usable), count_scored_nodes(len(view.nodes))), ZONE: int((zones >= 0).sum())}
     constraints = pod.spec.get("topologySpreadConstraints") or ()
     anti_affinity = pod.affinity.get("podAntiAffinity") or {}
-    preferred = (entry.get("podAffinityTerm") or {} for entry in anti_affinity.get(_PREFERRED) or ())
+    entries = user_terms(pod.manifest, "podAntiAffinity", _PREFERRED, label_prefix)
+    preferred = (entry.get("podAffinityTerm") or {} for entry in entries)
     skews = {}
-    if not constraints and (pod.owner_kind in _SPREAD_KINDS or _find_service(pod, view)):
+    if not constraints and _gets_default_spreading(pod, view):
         skews = dict(_DEFAULT_MAX_SKEW)
     firm_keys = set()
     for rule in (*constraints, *(anti_affinity.get(_REQUIRED) or ()), *preferred):
@@ -225,6 +237,9 @@ def _needed_weight(spreading: Spreading, costs: Floats, inner_weight: int) -> in
         gap = 2 * (costs[-1] - costs[0] + inner_weight)
     elif spreading.topology_key == HOSTNAME:
         gap = 2 * (costs[(len(costs) - 1) // 2] - costs[0])  # The better half of the nodes is enough.
+        if not spreading.is_scored:
+            # Without a term, all replicas could take the favoured node with the fewest requests.
+            gap = max(gap, costs[-1] - costs[0])
     else:
         gap = costs[-1] - costs[0]
     return max(_weight(2 * (costs[1] - costs[0]), 1), _weight(gap, spreading.max_skew))

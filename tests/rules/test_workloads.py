@@ -205,8 +205,11 @@ def test_pods_of_a_workload_count_fully_although_they_have_no_activations():
         assert (pods.node.tolist(), pods.concurrency.tolist()) == ([2], [1.0])
 
 
-def place_replicas(scenario: Scenario, manifest: dict, count: int) -> list[int]:
-    """Place replicas by inter-pod affinity in both directions, then on the emptiest node. Return their counts."""
+def place_replicas(scenario: Scenario, manifest: dict, count: int, *, spreads: bool = True) -> list[int]:
+    """Place replicas by inter-pod affinity in both directions, and return their counts.
+
+    A tie goes to the node with the fewest replicas if the scheduler `spreads` them, and otherwise to the first node.
+    """
     counts = dict.fromkeys((candidate.name for candidate in scenario.nodes), 0)
     labels = {candidate.name: candidate.labels for candidate in scenario.nodes}
     recommendation = scenario.advise(manifest)
@@ -226,7 +229,7 @@ def place_replicas(scenario: Scenario, manifest: dict, count: int) -> list[int]:
         )
 
     for number in range(count):
-        chosen = min(counts, key=lambda name: (cost(name), counts[name]))
+        chosen = min(counts, key=lambda name: (cost(name), spreads and counts[name]))
         counts[chosen] += 1
         running.append(running_replica(WEB, chosen, number))
     return list(counts.values())
@@ -250,6 +253,22 @@ def spread_over(key: str, max_skew: int = 1) -> dict:
 )
 def test_replicas_stay_spread(n_nodes, spec, replicas, expected):
     assert place_replicas(cluster(n_nodes), replica(WEB, spec), replicas) == expected
+
+
+@pytest.mark.parametrize(
+    ("n_nodes", "slowdown", "replicas", "expected"),
+    [(4, 0.8, 2, [0, 1, 1, 0]), (4, 0.2, 6, [0, 2, 2, 2]), (9, 2.0, 8, [0, *[1] * 8])],
+)
+def test_replicas_of_an_operator_without_a_service_do_not_gather_on_one_favoured_node(
+    n_nodes, slowdown, replicas, expected
+):
+    broker = "shop/broker/web"
+    scenario = cluster(n_nodes, 1, slowdowns={(broker, HOG): slowdown}, selectors={**SELECTORS, broker: None})
+    manifest = replica(WEB)
+    manifest["metadata"]["ownerReferences"] = [
+        {"apiVersion": "example.org/v1", "kind": "Broker", "name": "web", "uid": "u", "controller": True}
+    ]
+    assert place_replicas(scenario, manifest, replicas, spreads=False) == expected
 
 
 @pytest.mark.parametrize(("replicas", "expected"), [(6, [0, 3, 3]), (11, [1, 5, 5])])
